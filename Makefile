@@ -258,8 +258,8 @@ console: $(VENV)/.installed-dev chromium ## test the console in a browser, and s
 
 ##@ Only in `.ci/run full`
 
-planted: $(VENV)/.installed-dev ## check that the simulations find every planted bug
-	$(PYTEST) -m planted $(PYTEST_ARGS)
+planted: $(VENV)/.installed-dev ## check that the simulations find every planted bug; PLANTED_SINCE=commit runs only those that later changes affect
+	$(PYTEST) -m planted $(if $(PLANTED_SINCE),--planted-since=$(PLANTED_SINCE)) $(PYTEST_ARGS)
 
 pythons: $(VENV)/.installed-test ## run interpreter-dependent tests: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'pythons and not portable and not simulations and not planted and not foreign' $(PYTEST_ARGS)

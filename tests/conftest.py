@@ -15,6 +15,8 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from tests import progress
+from tests.support.changes import Changes
 from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.forking.starts import FORKS
 from tests.support.marks import kinds_of, may_select
@@ -79,6 +81,7 @@ stay together.
 """
 SIMULATION_SECONDS_MAX = 1200
 """`.ci/run` gives simulations only the processor time that other tests leave."""
+UNCHANGED = "the planted bug's function, test and simulation have not changed"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -92,10 +95,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="import all test files, and run only the tests marked `planted`, up to their `begin_search()`",
     )
+    parser.addoption(
+        "--planted-since",
+        metavar="COMMIT",
+        help="skip the planted bugs whose function, test and simulation are the same as at this commit",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Select the tests of `make test` unless the command names paths or marks. `-m ''` selects all tests."""
+    config.pluginmanager.register(progress)
     names_marks = config.option.markexpr or "-m" in config.invocation_params.args
     names_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
     if config.option.plant_only:
@@ -201,13 +210,26 @@ class _Planted(BaseException):
     """Ends a test successfully under `--plant-only`."""
 
 
-@pytest.fixture
-def begin_search(pytestconfig: pytest.Config) -> Callable[[], None]:
-    """A test marked `planted` calls this between planting its bug and searching for it."""
+@pytest.fixture(scope="session")
+def _changes(pytestconfig: pytest.Config) -> Changes | None:
+    commit = pytestconfig.option.planted_since
+    return Changes(pytestconfig.rootpath, commit) if commit else None
 
-    def begin() -> None:
-        if pytestconfig.option.plant_only:
+
+@pytest.fixture
+def begin_search(request: pytest.FixtureRequest, _changes: Changes | None) -> Callable[..., None]:
+    """A test marked `planted` calls this between planting its bug and searching for it.
+
+    Each argument is something that the bug replaces: a function, a class, or a tuple `(owner, name, ...)`.
+    """
+
+    def begin(replaced: object, *others: object) -> None:
+        if request.config.option.plant_only:
             raise _Planted
+        if _changes and not (
+            _changes.affect_test(request.path) or any(map(_changes.affect, (replaced, *others)))
+        ):
+            pytest.skip(UNCHANGED)
 
     return begin
 
@@ -230,7 +252,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Sum up the skipped tests by the target that runs them, or else by reason. `-rs` lists each."""
     skipped = terminalreporter.stats.get("skipped", ())
     reasons = (re.sub(r".*(make [a-z]+-check).*|Skipped: ", r"\1", it.longrepr[2]) for it in skipped)
-    for reason, count in Counter(reasons).most_common():
+    counts = Counter(reasons)
+    if commit := terminalreporter.config.option.planted_since:
+        left_out = counts.pop(UNCHANGED, 0)
+        terminalreporter.write_line(
+            f"LEFT OUT: {left_out} planted bugs that no change since {commit} affects"
+        )
+    for reason, count in counts.most_common():
         terminalreporter.write_line(f"{count:4} skipped: {reason}")
 
 

@@ -73,6 +73,7 @@ jobs:
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
+          PLANTED_SINCE: "" # all planted bugs, as in `.ci/run full`
       - name: Warn about skipped checks
         run: sed -n -E 's/^(NOT TESTED|INCOMPLETE)/::warning::&/p' build/times/parts.txt
       - uses: actions/upload-artifact@v7
@@ -80,6 +81,11 @@ jobs:
         with:
           name: times-${{ matrix.part }}
           path: build/times
+      - uses: actions/upload-artifact@v7
+        if: ${{ failure() || cancelled() }}
+        with:
+          name: logs-${{ matrix.part }}
+          path: build/ci
 
   # A smoke test on a real Mac. It is not a required check, because macOS has only been simulated so far.
   macos:

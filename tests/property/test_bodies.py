@@ -162,8 +162,9 @@ def test_a_cancelled_function_does_not_run_again_after_a_later_outcome(seed):
 @pytest.mark.planted
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name, begin_search):
-    with Mutant("", *BUGS[name]).planted():
-        begin_search()
+    mutant = Mutant("", *BUGS[name])
+    with mutant.planted():
+        begin_search(mutant.function)
         first = FIRST_SEEDS.get(name, 0)
         seeds = range(first, first + 300)
         assert any(report_of(seed, is_calm=is_calm).broken for seed in seeds for is_calm in (True, False))
@@ -174,7 +175,7 @@ def test_a_planted_bug_is_found(name, begin_search):
 def test_a_planted_bug_in_deploys_breaks_its_promise(name, begin_search):
     mutant = DEPLOY_BUGS[name]
     with mutant.planted():
-        begin_search()
+        begin_search(mutant.function)
         assert any(report_of(seed, is_calm=False).anomaly == mutant.invariant for seed in range(600))
 
 
@@ -183,7 +184,7 @@ def test_a_planted_bug_in_deploys_breaks_its_promise(name, begin_search):
 def test_a_planted_bug_in_sends_or_changes_breaks_its_promise(name, begin_search):
     mutant = SEND_BUGS[name]
     with mutant.planted():
-        begin_search()
+        begin_search(mutant.function)
         first = FIRST_SEEDS.get(name, 0)
         reports = (report_of(seed, is_calm=False, has_sends=True) for seed in range(first, first + 100))
         assert any(report.anomaly == mutant.invariant for report in reports)

@@ -91,6 +91,6 @@ def test_a_seed_is_a_run(seed: str) -> None:
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(mutant: Mutant, begin_search) -> None:
     mutant.check_applies()
-    begin_search()
+    begin_search((mutant.owner, mutant.attribute), *filter(None, [mutant.also]))
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
     assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)

@@ -130,7 +130,7 @@ def test_planted_bugs_are_found_by_name(monkeypatch: pytest.MonkeyPatch, name: s
     """The seeds above are worth something, and so is the pass that is interrupted at each step."""
     mutant = MUTANTS[name]
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.replacement)
-    begin_search()
+    begin_search((mutant.owner, mutant.attribute))
     for seed in range(FOUND_WITHIN):
         if (found := run(seed)) is not None:
             assert found in mutant.names

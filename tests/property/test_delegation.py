@@ -48,6 +48,6 @@ def a_producer_goes_on_after_a_time_out(holder):
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(place, name, bug, monkeypatch, begin_search) -> None:
     monkeypatch.setattr(place, name, bug)
-    begin_search()
+    begin_search((place, name))
     with pytest.raises(AssertionError):
         all(run(seed, kind=DelegationWorld) for seed in range(SEEDS_MAX))

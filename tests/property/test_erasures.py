@@ -53,7 +53,7 @@ def test_erases_break_no_promise(seed):
 def test_a_planted_bug_is_found(monkeypatch, begin_search, bug):
     promise, owner, name, wrong = BUGS[bug]
     monkeypatch.setattr(owner, name, wrong)
-    begin_search()
+    begin_search((owner, name))
     assert any(erasures.report_of(seed).anomaly == promise for seed in range(12))
 
 

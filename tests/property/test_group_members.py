@@ -30,6 +30,6 @@ def test_a_group_keeps_its_promises(scenario, seed: int) -> None:
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(mutant: Mutant, begin_search) -> None:
     mutant.check_applies()
-    begin_search()
+    begin_search((mutant.owner, mutant.attribute), *filter(None, [mutant.also]))
     tries = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
     assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in tries)

@@ -112,6 +112,6 @@ BUGS = [
 @pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
-    begin_search()
+    begin_search((bug.owner, bug.name))
     with pytest.raises(Violation, match=bug.named):
         deque(map(run, range(SEEDS_MAX)), maxlen=0)

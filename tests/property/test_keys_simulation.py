@@ -67,5 +67,5 @@ def test_a_planted_bug_is_found(monkeypatch, begin_search, bug):
     promise, changes = BUGS[bug]
     for owner, name, wrong in changes:
         monkeypatch.setattr(owner, name, wrong, raising=name != "range")
-    begin_search()
+    begin_search(*changes)
     assert any(keys.report_of(seed).anomaly == promise for seed in (1, 2, 4, 5, 7, 8, 10, 11, 13, 14, 16))

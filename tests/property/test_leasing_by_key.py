@@ -58,6 +58,6 @@ def successors_stay_with_a_worker_that_takes_no_recalls(_self, _records):
 def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
     owner, name, instead, named = bug
     monkeypatch.setattr(owner, name, instead)
-    begin_search()
+    begin_search((owner, name))
     with pytest.raises(Violation, match=named):
         sum((play(seed, monkeypatch) for seed in range(SEEDS_MAX)), Counter())

@@ -201,7 +201,7 @@ def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch, begi
     for modules, function, mutant in patches:
         for module in modules:
             monkeypatch.setattr(module, function, mutant)
-    begin_search()
+    begin_search(*((module, function) for modules, function, _ in patches for module in modules))
     with pytest.raises((Violation, AssertionError)):
         hunt()
 

@@ -19,5 +19,5 @@ def test_orders_end_once(seed):
 @pytest.mark.planted
 def test_an_owner_without_timers_is_found(begin_search):
     with Mutant("job-unfinished", JobOwners._start, "jobs.owner.start_timers()", "pass").planted():
-        begin_search()
+        begin_search(JobOwners._start)
         assert run(plan_with_tasks(0, seconds=2)).anomaly == "job-unfinished"

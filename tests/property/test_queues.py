@@ -132,6 +132,6 @@ def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
     if bug.name == "_decide_store":
         monkeypatch.setitem(QueueMachine._deciders, StoreProgress, bug.instead)
-    begin_search()
+    begin_search((bug.owner, bug.name))
     with pytest.raises(Violation, match=bug.named):
         deque((run(seed) for seed in range(SEEDS_MAX)), maxlen=0)

@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from millpond_broker.core.cluster.move import Move
+from millpond_broker.metadata.raft.guards import Guards
 from tests.sim.raft.checker import check_flaps
 from tests.sim.raft.moves import MOVES_FROM
 from tests.sim.raft.mutants import MUTANTS, Mutant
@@ -45,7 +46,7 @@ def test_voters_move_to_new_addresses_through_faults(seed: int) -> None:
 @pytest.mark.planted
 def test_a_move_that_dials_every_configured_address_is_found(monkeypatch, begin_search) -> None:
     monkeypatch.setattr(Move, "new", property(lambda move: dict(move.configured)))
-    begin_search()
+    begin_search((Move, "new"))
     assert run(Plan(MOVES_FROM + 3)).anomaly == "earlier-address"
 
 
@@ -67,7 +68,7 @@ def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
 def test_a_guard_that_is_gone_is_missed(mutant: Mutant, begin_search) -> None:
     """Another seed that shows it: python -m tests.sim raft --mutant GUARD."""
     mutant.check_applies()
-    begin_search()
+    begin_search(Guards)
     assert mutant.run(mutant.found_by).anomaly == mutant.anomaly
     assert mutant.run(mutant.found_by, unmutated=True).anomaly is None
 

@@ -207,7 +207,7 @@ def _name(mutant: Mutant) -> str:
 @pytest.mark.planted
 def test_a_planted_bug_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch, begin_search) -> None:
     monkeypatch.setattr(mutant.owner, mutant.name, mutant.instead)
-    begin_search()
+    begin_search((mutant.owner, mutant.name))
     found_by = mutant.found_by
     if not isinstance(found_by, Plan):
         with pytest.raises(AssertionError):

@@ -129,6 +129,6 @@ def test_a_planted_bug_is_found_by_name(owner, name, instead, named, monkeypatch
     monkeypatch.setattr(owner, name, instead)
     if name == "_decide_rewrite":
         monkeypatch.setitem(ScheduleMachine._deciders, machines.Rewrite, instead)
-    begin_search()
+    begin_search((owner, name))
     with pytest.raises(Violation, match=named):
         deque(map(run, range(SEEDS_MAX)), maxlen=0)

@@ -48,6 +48,6 @@ _check = RecordChecks.check
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(monkeypatch, owner, name, planted, anomaly, *, begin_search) -> None:
     monkeypatch.setattr(owner, name, planted)
-    begin_search()
+    begin_search((owner, name))
     with pytest.raises(Anomaly, match=anomaly):
         deque(map(run, range(TRIES)), maxlen=0)

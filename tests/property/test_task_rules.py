@@ -34,7 +34,7 @@ def test_a_seed_gives_the_same_run_again():
 @pytest.mark.planted
 def test_a_planted_bug_breaks_its_invariant(name, begin_search):
     with MUTANTS[name].planted():
-        begin_search()
+        begin_search(MUTANTS[name].function)
         found = next((it for it in map(run, range(600)) if it.broken[:1] == (MUTANTS[name].invariant,)), None)
     assert found is not None
     assert not run(found.seed).broken
@@ -92,5 +92,5 @@ STORIES = {
 def test_a_planted_bug_in_steps_breaks_its_invariant(name, begin_search):
     story, mutant = next((story, mutants[name]) for story, mutants in STORIES.items() if name in mutants)
     with mutant.planted():
-        begin_search()
+        begin_search(mutant.function)
         assert any(story.report_of(seed).broken[:1] == (mutant.invariant,) for seed in range(600))

@@ -99,10 +99,11 @@ def test_a_planted_bug_is_noticed(
     place: Any, name: Any, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, begin_search
 ) -> None:
     if isinstance(name, str):
+        replaced = place, name
         monkeypatch.setattr(place, name, bug)
     else:
-        assert name in place._handlers
+        replaced = place._handlers[name]
         monkeypatch.setitem(place._handlers, name, bug)
-    begin_search()
+    begin_search(replaced)
     with pytest.raises(AssertionError):
         run_many()

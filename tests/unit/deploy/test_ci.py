@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,13 +15,17 @@ if not (ROOT / ".ci").exists():
 
 MAKE = """
 printf "%s\\n" "$@" >> "$MADE"
-echo "made $* with GATE=$GATE PYTEST_ARGS=$PYTEST_ARGS."
+echo "made $* with GATE=$GATE PLANTED_SINCE=$PLANTED_SINCE."
 echo "NOT TESTED by $1"
 [ "$1" != "$INTERRUPTED" ] || kill -TERM 0
+if [ "$1" = integration ] && [ -n "$COMMANDS" ]; then
+    eval "$COMMANDS"
+    exit
+fi
 [ "$1" = "$FAILING" ] || exit 0
-echo "FAILED tests/test_a.py::test_it[a b]@tests/test_a.py - assert False"
-echo "ERROR tests/test_b.py - ImportError"
-echo "make: *** [Makefile:1: $1] Error $STATUS"
+echo "the reason of $1"
+echo "make: *** [Makefile:1: $1] Error 1"
+seq 100
 exit 2
 """
 
@@ -29,6 +34,8 @@ exit 2
 def run(tmp_path):
     """Run it where `make` only notes its targets, without a Docker engine."""
     scripts = shutil.copytree(ROOT / ".ci", tmp_path / "project" / ".ci")
+    (tmp_path / "project/tests/upgrade").mkdir(parents=True)
+    (tmp_path / "project/tests/upgrade/released.txt").write_text("older\nlatest\n")
     (tmp_path / "bin").mkdir()
     commands = {"make": MAKE, "docker": "exit 1", "java": "", "mvn": "", "go": ""}
     commands |= {f"python3.{minor}": "" for minor in (11, 12, 13, 15)} | {"python3.14": "exit 1"}
@@ -39,13 +46,15 @@ def run(tmp_path):
     made = tmp_path / "made"
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
 
-    def run(*parts, failing="", status=1, interrupted="", **variables):
-        faults = {"FAILING": failing, "STATUS": str(status), "INTERRUPTED": interrupted}
+    inherited = {name: value for name, value in os.environ.items() if name != "PLANTED_SINCE"}
+
+    def run(*parts, failing="", interrupted="", **variables):
+        faults = {"FAILING": failing, "INTERRUPTED": interrupted}
         own = {"PATH": path, "MADE": str(made), "PYTEST_ARGS": "", "TEST_KUBECONFIG": ""}
         made.write_text("")
         done = subprocess.run(
             [scripts / "run", *parts],
-            env=os.environ | own | faults | variables,
+            env=inherited | own | faults | variables,
             start_new_session=True,  # so that an interrupt reaches only this run
             capture_output=True,
             text=True,
@@ -124,11 +133,121 @@ def test_only_what_has_failed_is_repeated_and_the_table_has_all_parts(run):
     assert re.findall(r"(?m)^(\S+) .*\(repeated\)", done.stdout) == ["celery"]
 
 
-@pytest.mark.parametrize(("status", "files"), [(1, "tests/test_a.py tests/test_b.py"), (2, "")])
-def test_only_the_files_that_failed_are_repeated_unless_pytest_broke_off(run, status, files):
-    run("integration", "demo", failing="integration", status=status)
-    done, _ = run("--failed", "integration", "demo")
-    assert f"made integration with GATE= PYTEST_ARGS={files}." in done.stdout
+TEST_FILE = """
+import os, pathlib, signal, time, pytest
+
+def test_first():
+    with open(os.environ["MADE"], "a") as made:
+        print("ran-NAME", file=made)
+
+def test_second():
+    print("the output of NAME")
+    exec(os.environ.get("IN_NAME", ""))
+"""
+INTERRUPT = "os.killpg(0, signal.SIGINT); time.sleep(60)"
+KILL = "os.killpg(0, signal.SIGKILL)"
+FAIL = "raise ValueError('the message')"
+WORKERS = "-n 1 --dist loadgroup"
+
+
+@pytest.fixture
+def run_tests(run, tmp_path):
+    """Run a part that calls pytest on the files a, b and c, once for each of `commands`.
+
+    `IN_b` is code for the last test of b. Returns the result, and the files that ran.
+    """
+    project = tmp_path / "project"
+    shutil.copy(ROOT / "tests/progress.py", project / "conftest.py")
+    (project / "pytest.ini").touch()
+    (project / ".gitignore").write_text("build\n__pycache__\n.pytest_cache\n")
+    for name in "abc":
+        (project / f"tests/test_{name}.py").write_text(TEST_FILE.replace("NAME", name))
+    subprocess.run("git init --quiet && git add .gitignore", shell=True, cwd=project, check=True)
+
+    def run_tests(*options, commands=("",), **variables):
+        pytest = f"'{sys.executable}' -m pytest -p xdist.plugin -p pytest_timeout"
+        script = " && ".join(f"{pytest} {arguments}" for arguments in commands)
+        done, _ = run(
+            *options, "integration", COMMANDS=script, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", **variables
+        )
+        return done, "".join(re.findall(r"ran-(\w)", (tmp_path / "made").read_text()))
+
+    return run_tests
+
+
+def summary_of(done):
+    return done.stdout.rpartition("CPU\n")[2]
+
+
+@pytest.mark.parametrize("ending", [INTERRUPT, KILL], ids=["Ctrl-C", "kill"])
+def test_an_interrupted_part_resumes_at_the_files_that_have_not_passed(run_tests, ending):
+    assert run_tests(IN_b=ending)[1] == "ab"
+    done, files = run_tests("--failed")
+    assert (done.returncode, files) == (0, "bc")
+    assert "(resumed)" in summary_of(done)
+
+
+def test_an_interrupted_part_prints_its_failures_so_far(run_tests):
+    done, _ = run_tests(IN_a=FAIL, IN_b=INTERRUPT)
+    assert done.stdout.splitlines()[-3:-1] == [
+        "FAILED in integration: tests/test_a.py::test_second - ValueError: the message",
+        "UNFINISHED in integration: tests/test_b.py::test_second",
+    ]
+
+
+@pytest.mark.parametrize("ending", [INTERRUPT, "os._exit(1)"], ids=["Ctrl-C", "only pytest dies"])
+def test_an_interrupted_part_starts_again_after_an_uncommitted_change(run_tests, tmp_path, ending):
+    run_tests(IN_b=ending)
+    (tmp_path / "project/new.py").touch()
+    assert run_tests("--failed")[1] == "abc"
+
+
+@pytest.mark.parametrize("arguments", ["", WORKERS])
+def test_after_a_fix_only_the_failed_files_run_and_the_summary_counts_the_others(
+    run_tests, tmp_path, arguments
+):
+    done, _ = run_tests(commands=[arguments], IN_b=FAIL)
+    assert done.returncode == 1
+    assert "the output of b" in summary_of(done)
+    assert done.stdout.splitlines()[-2].endswith("tests/test_b.py::test_second - ValueError: the message")
+    (tmp_path / "project/fix.py").touch()
+    done, files = run_tests("--failed", commands=[arguments])
+    assert (done.returncode, files) == (0, "b")
+    assert "earlier tree: 2)" in summary_of(done)
+
+
+def test_each_pytest_command_of_a_part_resumes_separately(run_tests):
+    commands = ["-k first", "tests"]
+    assert run_tests(commands=commands, IN_b=KILL)[1] == "abcab"
+    done, files = run_tests("--failed", commands=commands)
+    assert (done.returncode, files) == (0, "bc")
+
+
+def test_without_the_option_all_files_run_again(run_tests):
+    run_tests(IN_b=FAIL)
+    assert run_tests()[1] == "abc"
+
+
+def test_the_summary_names_a_timeout_a_crash_and_a_file_that_cannot_be_imported(run_tests, tmp_path):
+    (tmp_path / "project/tests/test_d.py").write_text("import absent_module\n")
+    timeout, crash = "signal.raise_signal(signal.SIGALRM)", "os.abort()"
+    done, _ = run_tests(commands=[f"{WORKERS} --timeout 50"], IN_a=timeout, IN_c=crash)
+    messages = dict(re.findall(r"(?m)^FAILED in integration: tests/(\S+) - (.*)", summary_of(done)))
+    assert "Timeout" in messages["test_a.py::test_second"]
+    assert "crashed" in messages["test_c.py::test_second"]
+    assert "absent_module" in messages["test_d.py"]
+    assert "Fatal Python error" in summary_of(done)
+
+
+def test_the_summary_has_the_output_of_a_failed_command_that_is_not_pytest(run):
+    done, _ = run("demo", "celery", failing="demo")
+    assert "the reason of demo" in summary_of(done)
+
+
+def test_only_the_full_run_has_all_planted_bugs_and_it_does_not_count_a_run_with_fewer(run):
+    assert "PLANTED_SINCE=latest." in run("planted")[0].stdout
+    assert run("--failed", "planted")[1] == set()
+    assert "made planted WORKERS=2 with GATE= PLANTED_SINCE=." in run("--failed", "full")[0].stdout
 
 
 def test_what_an_interrupted_run_did_not_finish_is_repeated_although_it_passed_earlier(run):

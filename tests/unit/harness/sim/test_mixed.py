@@ -31,7 +31,7 @@ TRIES = 12
 @pytest.mark.planted
 def test_a_planted_bug_is_found_by_name(mutant: Mutant, begin_search) -> None:
     mutant.check_applies()
-    begin_search()
+    begin_search(*mutant.changes)
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
     seen = []
     for seed in seeds:
