@@ -184,7 +184,7 @@ def test_an_interrupted_part_resumes_at_the_files_that_have_not_passed(run_tests
     assert run_tests(IN_b=ending)[1] == "ab"
     done, files = run_tests("--failed")
     assert (done.returncode, files) == (0, "bc")
-    assert "(resumed)" in summary_of(done)
+    assert re.findall(r"\((\w+)\)", summary_of(done)) == ["resumed"]
 
 
 def test_an_interrupted_part_prints_its_failures_so_far(run_tests):
@@ -217,7 +217,7 @@ def test_after_a_fix_only_the_failed_files_run_and_the_summary_counts_the_others
 
 
 def test_each_pytest_command_of_a_part_resumes_separately(run_tests):
-    commands = ["-k first", "tests"]
+    commands = [f"-k first {WORKERS}", "tests"]
     assert run_tests(commands=commands, IN_b=KILL)[1] == "abcab"
     done, files = run_tests("--failed", commands=commands)
     assert (done.returncode, files) == (0, "bc")
