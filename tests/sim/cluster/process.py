@@ -216,6 +216,7 @@ class BrokerHost:
         if self.holds_level():
             config = replace(config, feature_level_hold=FEATURE_LEVEL - 1)
             world.on_round.append(partial(world.check_held, owner))
+            world.level_holder = owner
         syncs = SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS)
         if world.seed >= WAITS_FOR_SYNCS_FROM:
             syncs = SimDiskThread(loop, owner, random, self.speed, threads=SYNC_THREADS)

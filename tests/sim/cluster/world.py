@@ -80,6 +80,8 @@ class World:
         """Likewise of a worker's stream."""
         self.on_round: list[Callable[[], None]] = []
         """Called after each round of callbacks; may raise Anomaly."""
+        self.level_holder: Owner | None = None
+        """The broker process that holds the feature level down, or did until it died."""
         self.on_warning: list[Callable[[str, Mapping[str, Any]], None]] = []
         """Told of the event and the fields of each warning or error that a broker logs."""
         self.may_be_logged: Callable[[str], bool] = lambda _message: False

@@ -3,6 +3,7 @@
 wrong-answer    an answer agrees with what this program has done before, or with the metadata
 
 A check changes only things with a name of its own, so a request that arrives late disturbs no later check.
+A check may use a new feature: `AdminCaller` expects its rejection while a broker holds the feature level.
 """
 
 from __future__ import annotations
@@ -118,7 +119,10 @@ class AdminCaller(Program):
         try:
             await getattr(self, f"_check_{check}")(client, f"sight{next(self._numbers)}")
         except MillpondError as error:
-            if self.context.is_faultless:
+            if self.is_held_back(error):  # let the other checks run first: a fault may end the hold
+                self.world.count("admin checks held back")
+                self._checks.insert(0, self._checks.pop())
+            elif self.context.is_faultless:
                 raise Anomaly("wrong-answer", f"the check {check} ends with {error!r}") from None
             raise
         self.world.count(f"admin checks: {check}")

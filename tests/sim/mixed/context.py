@@ -16,6 +16,7 @@ from millpond._core.worker.ready import lease_of
 from millpond.client import Client
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import ONCE_UPGRADED
 from millpond.wire.needs import NEEDS
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.worker import Message
@@ -152,6 +153,18 @@ class Program(SdkProcess):
         """It has got an error that faults or other programs may cause."""
         self.world.note(f"{self.name} was told {error!r}")
         self.world.count(f"told {type(error).__name__}")
+        if self.context.is_faultless and _needs_higher_level(error) and not self.is_held_back(error):
+            raise Anomaly(
+                "false-rejection", f"no broker holds the feature level, but {self.name} got {error!r}"
+            )
+
+    def is_held_back(self, error: Exception) -> bool:
+        """Whether the error rejects a new feature in a run where a broker holds the feature level (rule 74).
+
+        Any call may get such an error. After a fault, so may a call to a broker with outdated metadata.
+        """
+        clusters = filter(None, (self.world, self.neighbour))
+        return _needs_higher_level(error) and any(each.level_holder is not None for each in clusters)
 
     def knob(self, name: str, *choices: T) -> T:
         """As `RunContext.knob`."""
@@ -194,6 +207,10 @@ class Program(SdkProcess):
         assert by is not None, "a record comes from a consumer"
         cursor = by._fetcher.cursors.get(TopicPartition(record.topic, record.partition))
         return self.model.entry(self.name, None if cursor is None else cursor.topic_id, record)
+
+
+def _needs_higher_level(error: Exception) -> bool:
+    return ONCE_UPGRADED in str(error)  # these errors have no code of their own
 
 
 class ProgramPool(ClientPool[Program]):

@@ -11,7 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.sim.mixed import losses, reach
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.feature_levels import FEATURE_LEVEL, ONCE_UPGRADED
+from tests.sim.cluster.process import EVICTS_FROM, HOLDS_EVERY
+from tests.sim.mixed import admin_calls, losses, reach
 from tests.sim.mixed.backlogs import KINDS
 from tests.sim.mixed.features import NAMES, Meeting, meetings_told
 from tests.sim.mixed.loss_mutants import losing
@@ -57,6 +60,35 @@ def test_all_features_together_keep_their_promises_and_reach_all_that_is_no_exce
         reached.update(report.reached)
     assert wanted - reached == set(), "use these in a feature, or list them in tests/sim/mixed/reach.py"
     assert reached & reach.EXCEPTIONS.keys() == set(), "these are no exceptions any more"
+
+
+HELD = EVICTS_FROM * HOLDS_EVERY
+"""A seed with which a broker holds the feature level."""
+
+
+@pytest.mark.parametrize("caller", ["AdminCaller._check_queue", "StoppedGroup.once"])
+@pytest.mark.parametrize(
+    ("seed", "level", "is_wrong"),
+    [(HELD, FEATURE_LEVEL, False), (HELD + 1, FEATURE_LEVEL, False), (HELD + 1, FEATURE_LEVEL + 1, True)],
+    ids=["held", "available", "rejected without a hold"],
+)
+def test_a_new_feature_may_be_rejected_only_while_a_broker_holds_the_level(
+    monkeypatch, caller, seed, level, is_wrong
+) -> None:
+    async def use_new_feature(program, *_arguments) -> None:
+        if program.world.image.feature_level < level:
+            raise InvalidConfig(key="new", reason=f"is available {ONCE_UPGRADED}")
+        program.stopping = caller == "StoppedGroup.once"
+
+    monkeypatch.setattr(admin_calls, "CHECKS", ("queue", "load"))
+    monkeypatch.setattr(f"{admin_calls.__name__}.{caller}", use_new_feature)
+    report = run(scenario("tour", writers=0, admin_caller_rests=0.1)(seed))
+    if is_wrong:
+        assert report.anomaly in ("wrong-answer", "false-rejection")
+    else:
+        assert report.anomaly is None, report.detail
+        assert ("told InvalidConfig" in report.counts) == (seed == HELD)
+        assert report.counts["admin checks: load"] == 1
 
 
 def test_each_exception_names_something_that_exists() -> None:
