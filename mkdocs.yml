@@ -36,7 +36,6 @@ nav:
       - start/quickstart.md
       - start/concepts.md
       - start/guarantees.md
-      - questions.md
       - troubleshooting.md
       - about/comparison.md
       - Examples:
@@ -59,6 +58,8 @@ nav:
           - tasks/workers.md
           - tasks/arguments.md
           - tasks/results.md
+          - tasks/managing-jobs.md
+          - tasks/waiting.md
           - tasks/retries.md
           - tasks/delays.md
           - tasks/periodic.md
@@ -95,11 +96,15 @@ nav:
           - streams/consuming.md
           - streams/data-frames.md
           - streams/groups.md
+          - streams/replaying.md
+          - streams/tuning.md
           - streams/transactions.md
           - streams/tables.md
       - Queues:
           - streams/work-queues.md
           - streams/retries.md
+          - streams/handlers.md
+          - streams/webhooks.md
           - streams/priorities.md
           - streams/keys.md
           - streams/routing.md
@@ -170,8 +175,6 @@ nav:
           - operate/failover.md
       - Repair:
           - operate/runbook.md
-          - operate/stuck-jobs.md
-          - operate/missing-messages.md
           - operate/outages.md
           - operate/disks.md
           - operate/data-loss.md

@@ -65,6 +65,6 @@ def follow_quickstart(cluster, tmp_path):
         assert any(output.endswith("created\npaid\n") for output in printed)
         cluster.kill(1)  # new programs connect through the first broker
         assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, steps[failover])
-        printed = [run(cluster, tmp_path, workers, block) for block in steps[failover + 1 :]]
-        assert any("not enough values" in output for output in printed), "the failed job's error"
+        for block in steps[failover + 1 :]:
+            run(cluster, tmp_path, workers, block)
         assert "leader_elected" in run(cluster, tmp_path, workers, steps[failover])

@@ -261,7 +261,7 @@ def test_failed_jobs_are_found_and_retried_and_a_customer_is_erased(start, tmp_p
         run(operator.cluster, tmp_path, worker, ("python", SHOP, None))
         run(operator.cluster, tmp_path, worker, ("sh", "millpond tasks run shop:app", None))
         job = operator.follow("python -c 'import shop; print(shop.mail.enqueue().id)'").strip()
-        listing, retry = recipe("stuck-jobs.md", "tasks retry").splitlines()
+        listing, retry = recipe("runbook.md", "tasks retry").splitlines()
         block_until(lambda: job in operator.follow(listing))
         (tmp_path / "fixed").touch()
         operator.follow(retry)
@@ -284,7 +284,7 @@ def test_the_runbook_trims_a_topic_and_changes_its_limits(start) -> None:
     operator.send("orders", b"new")
     assert "healthy:" in operator.follow(recipe("runbook.md", "cluster status"), {"TOPIC": "orders"})
     operator.follow(recipe("disks.md", "topic trim"), {"TOPIC": "orders", "N": 10**9})
-    operator.follow(recipe("missing-messages.md", "idempotency_keys_max"), {"TOPIC": "orders"})
+    operator.follow(recipe("runbook.md", "idempotency_keys_max"), {"TOPIC": "orders"})
     assert operator.values("orders") == [b"new"]
     settings = operator.settings("orders")
     assert (settings["retention_bytes"], settings["idempotency_keys_max"]) == (str(10**9), "2000000")

@@ -34,7 +34,7 @@ TOPIC, PARTITION = b"t" * 16, SimpleNamespace(topic_id=b"t" * 16, name=TopicPart
 MANY_RETRIES = (0.001,) * 100
 """A slow machine may cut off a request before the server has read it."""
 OK = b"HTTP/1.1 204 No Content\r\n\r\n"
-MANUAL = Path(__file__).parents[4] / "docs/streams/retries.md"
+MANUAL = Path(__file__).parents[4] / "docs/streams/webhooks.md"
 
 
 class Server:
