@@ -74,12 +74,11 @@ class Transaction(Changes):
         A consumer created with `producer=` does not need this call.
 
         Args:
-            consumer: A consumer with a `group`. Unless it has `producer=`, create it with `commit="manual"`:
-                with `"auto"`, a crash before the first call can skip records, and that call logs a warning.
+            consumer: A consumer with a `group`. Unless it has `producer=`, create it with `commit="manual"`.
 
         Raises:
             CommitFenced: The group has reassigned one of the partitions to another member.
-            InvalidConfig: The consumer has no `group`.
+            InvalidConfig: The consumer has no `group`, or commits automatically without `producer=`.
 
         Note:
             Cancelling this call also prevents the commit. A transaction in `on_revoke` must call this method

@@ -423,7 +423,7 @@ def test_a_cluster_does_not_become_smaller_by_losing_a_directory(tmp_path: Path)
     (tmp_path / "kept" / "broker-2").rename(tmp_path / "away")
     line = refused(tmp_path, *words)
     assert "kept: has a cluster of 3, and broker-2 is missing; restore it" in line
-    assert "docs/operate/runbook.md" in line
+    assert "docs/operate/data-loss.md" in line
     assert "kept has a cluster of 3, not 2" in refused(tmp_path, *words, "--brokers", "2")
     (tmp_path / "away").rename(tmp_path / "kept" / "broker-2")
     with up(tmp_path, *words) as one:

@@ -30,7 +30,8 @@ const (
 	Acks_ACKS_UNSPECIFIED Acks = 0
 	// No result is sent, even if the batch is rejected.
 	Acks_ACKS_NONE Acks = 1
-	// Written by the leader, and synced there if the topic requires it. Lost if the leader is permanently lost.
+	// Written by the leader, and synced there if the topic requires it. Lost if another replica becomes
+	// leader before copying it.
 	Acks_ACKS_LEADER Acks = 2
 	// Below the high watermark, that is, on every in-sync replica.
 	Acks_ACKS_ALL Acks = 3

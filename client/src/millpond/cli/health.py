@@ -462,7 +462,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "check that volume, its limits and its other users; the broker returns when the disk is quick again",
     ),
     "disk_hangs": ("whose disk does not finish writing", "check the disk and the system log of that machine"),
-    "log_failed": ("whose disk failed", 'see "When a disk fails" in the runbook'),
+    "log_failed": ("whose disk failed", 'see "When a disk fails" in the manual'),
     "log_damaged": (
         "with a damaged log",
         (
@@ -499,11 +499,11 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     ),
     "records_set_aside": (
         "that had records which the leader lacks",
-        'see "Records were set aside" in the runbook',
+        'see "Records were set aside" in the manual',
     ),
     "election_in_doubt": (
         "that saw a leader elected which may lack records",
-        'see "An election was in doubt" in the runbook',
+        'see "An election was in doubt" in the manual',
     ),
     "peer_unreachable": (
         "that cannot connect to another broker",

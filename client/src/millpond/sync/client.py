@@ -195,7 +195,8 @@ class Client(Closing):
         Args:
             **options: Any of the following keyword arguments.
             acks: When a record is acknowledged. `"all"`: every in-sync replica has it. `"leader"`: the leader
-                has it, so it can be lost if the leader fails permanently. `"none"`: it has been sent.
+                has it, so it is lost if another replica becomes leader before copying it, as after a crash.
+                `"none"`: it has been sent.
             compression: The codec for each batch: `"gzip"`, `"lz4"` or `"zstd"`. `None` or `"none"` disables
                 compression.
             linger: Seconds that a batch waits for more records; must be less than `delivery_timeout`. With

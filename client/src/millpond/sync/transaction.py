@@ -156,12 +156,11 @@ class Transaction:
         A consumer created with `producer=` does not need this call.
 
         Args:
-            consumer: A consumer with a `group`. Unless it has `producer=`, create it with `commit="manual"`:
-                with `"auto"`, a crash before the first call can skip records, and that call logs a warning.
+            consumer: A consumer with a `group`. Unless it has `producer=`, create it with `commit="manual"`.
 
         Raises:
             CommitFenced: The group has reassigned one of the partitions to another member.
-            InvalidConfig: The consumer has no `group`.
+            InvalidConfig: The consumer has no `group`, or commits automatically without `producer=`.
 
         Note:
             If this call is interrupted, for example by Ctrl-C, abort the transaction.

@@ -171,8 +171,8 @@ async def produce_many(gateway: Gateway, call: HttpCall) -> Results | Response:
     Options in the query apply to all messages, and messages for the same partition keep their order. A number
     as a key or header becomes text, and a null header becomes empty.
 
-    With an Idempotency-Key, a request may have 4 MiB for each partition. Its repeat is refused if the values
-    are converted to Avro or Protobuf, and the schema has got a new version in between.
+    With an Idempotency-Key, a repeated request is rejected if the values are converted to Avro or Protobuf,
+    and the schema has got a new version in between.
     """
     body: Body = call.body
     for_all = {name: given for name in _FOR_ALL if (given := getattr(call.query, name)) is not None}

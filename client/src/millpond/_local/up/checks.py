@@ -48,7 +48,7 @@ _IGNORED: Final = frozenset({"lost+found"})
 """Entries that belong to the file system, if the directory is its mount point."""
 
 _OURS_IN_BROKER_DIRECTORY: Final = frozenset({"data", CONFIG, CONFIG + BESIDE, LOG, f"{LOG}.1"})
-_MANUAL: Final = "docs/operate/runbook.md, 'A broker of `millpond up` is lost'"
+_MANUAL: Final = "docs/operate/data-loss.md, 'A `millpond up` broker is lost'"
 
 
 class _ConfiguredCluster(NamedTuple):

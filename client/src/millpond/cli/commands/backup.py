@@ -86,9 +86,9 @@ def command(
     An unavailable partition does not stop the backup. The command writes an incomplete snapshot, reports what
     is missing and exits with status 3.
 
-    With --every, the command exits if the first backup fails. Later failures are only reported, and the next
-    backup resumes the work. The interval is measured between start times and must be at least 1s. If a backup
-    takes longer, the next starts immediately.
+    With --every, the command exits if the first backup fails, or three in a row. After another failure, the
+    next backup resumes the work. The interval is measured between start times and must be at least 1s. If a
+    backup takes longer, the next starts immediately.
 
     Supported URLs are file:///PATH, s3://BUCKET/PATH, gs://… and az://…. Credentials come from the cloud
     provider's standard environment variables.

@@ -86,7 +86,7 @@ def test_a_broker_that_is_missing_does_not_make_it_a_smaller_cluster(
         assert "has a cluster of 3, not 2" in error
     else:
         assert f"has a cluster of 3, and {lost}" in error
-        assert "docs/operate/runbook.md" in error
+        assert "docs/operate/data-loss.md" in error
 
 
 def test_a_missing_data_directory_can_only_be_restored(tmp_path: Path) -> None:

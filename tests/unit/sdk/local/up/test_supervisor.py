@@ -49,7 +49,7 @@ async def test_a_broker_stopped_as_its_restart_is_due_is_not_started_again(
 
 
 @pytest.mark.parametrize(
-    ("brokers", "advice"), [(1, "to start with an empty cluster"), (2, "A broker of `millpond up` is lost")]
+    ("brokers", "advice"), [(1, "to start with an empty cluster"), (2, "A `millpond up` broker is lost")]
 )
 async def test_a_broker_that_lost_its_data_is_not_started_again(
     tmp_path: Path, brokers: int, advice: str
