@@ -262,7 +262,7 @@ func (s start) in(log *pb.PartitionOffsets) position {
 	case s.atEnd || s.timeMs != nil:
 		at.offset = log.HighWatermark
 	}
-	// The epoch at the high watermark vouches for every offset up to it.
+	// The epoch at the high watermark is valid for every offset up to it.
 	if epoch, isKnown := log.Epochs[log.HighWatermark]; isKnown && at.offset <= log.HighWatermark {
 		at.epoch = epoch
 	}

@@ -111,7 +111,7 @@ func isOutdated(since, now time.Time) bool {
 	return now.Sub(since) >= confirmedFor || now.UnixMilli()-since.UnixMilli() >= confirmedFor.Milliseconds()
 }
 
-// confirm handles a pong, after the subscriptions that the same response ends. It vouches for the others.
+// confirm handles a pong, after the subscriptions that the same response ends. It confirms the others' leases.
 func (l *workLink) confirm(pong uint64) {
 	for _, p := range l.partitions {
 		if sentAt := l.pings[pong]; sentAt.After(p.confirmedAt) {

@@ -218,7 +218,7 @@ class World:
             sent.is_acknowledged = sent.is_acknowledged or self.dice.random() < 0.9
 
     def arrive_late(self) -> None:
-        """Something arrives whose sender may have given it up, or gone on long ago."""
+        """Deliver a delayed batch, whose sender may have abandoned it or sent later ones."""
         sent = self.late.pop(self.dice.randrange(len(self.late)))
         self.partitions[sent.partition].write(sent.batch, sent.value)
 

@@ -85,7 +85,7 @@ class Differs(Exception):
 
 
 SAME = "a body sees the same in every pass, once a function has run because of it"
-ONCE = "a function does not run again once the body has gone on from its outcome"
+ONCE = "a function does not run again once the body has continued with its outcome"
 ONE_NAME = "no stored step's effect happens under two names"
 NO_FURTHER = "once a call has raised JobCancelled, further calls only undo steps"
 SENT_ONCE = "a body's send makes one job, which every pass gets"

@@ -161,8 +161,8 @@ def late_answers(group: Group) -> None:
 
 
 def late_refusals(group: Group) -> None:
-    """`is_snapshot_needed`: a snapshot is sent once more to one that has gone on since, as for a refusal that
-    was on its way for long.
+    """`is_snapshot_needed`: a snapshot is sent again to a voter that has advanced since, because its
+    rejection was delayed.
     """
     leader = _leader(group)
     other = next(host_id for host_id in group.initial_voters if host_id != leader)

@@ -120,7 +120,7 @@ def test_done_with_a_wrong_epoch_is_refused(epoch):
     [([8, 9], 10, [1, 1]), ([5, 9, 7, 8], 9, [0, 0, 1, 1]), ([8, 9], 7, [0, 0])],
     ids=["no loss", "a loss between them", "a loss after them"],
 )
-def test_a_later_epoch_does_not_vouch_for_records_before_a_loss(offsets, end, epochs):
+def test_a_later_epoch_is_not_given_to_records_before_a_loss(offsets, end, epochs):
     records = [Record("t", 0, offset, 0, None, None, NO_HEADERS) for offset in offsets]
     polled = with_positions(records, {KEY: 0}, {KEY: Position(end, 1)})
     assert [each.after.epoch for each in polled] == epochs

@@ -248,7 +248,7 @@ class Identity:
         return Caller(_principal_of(token), Credential(token_id, token))
 
     async def _caller_of_jwt(self, text: str, address: str) -> Caller | None:
-        """Return the caller that an issuer vouches for; None if the token is meant for another service."""
+        """Return the caller that a JWT identifies; None if the token is meant for another service."""
         try:
             token = await self.jwts.verify(text)
         except Unauthenticated as error:

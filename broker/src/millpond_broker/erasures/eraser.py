@@ -61,19 +61,19 @@ class Eraser:
         hosts: Callable[[], Iterable[MachineHost]],
         broker_id: int,
     ) -> None:
-        """`hosts` returns those that serve here, of the coordinators whose logs hold users' data."""
+        """`hosts` returns the coordinators on this broker whose logs hold user data."""
         self._metadata = metadata
         self._partitions = partitions
         self._hosts = hosts
         self._broker_id = broker_id
         self._progress: dict[int, _Progress] = {}
         self._obstacles: dict[Key, str] = {}
-        """Why the latest attempt at a log has not succeeded."""
+        """For each log, why the latest attempt to erase from it failed."""
 
     async def run(self) -> None:
         """Erase until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            # Other brokers wait for the trims, so those do not wait for a long pass here.
+            # Trims have their own task: other brokers wait for them, and a cleaner pass can take long.
             tasks.create_task(self._repeat(self._trim), name="trims for erasures")
             tasks.create_task(self._repeat(self._erase), name="erasures")
 
@@ -134,7 +134,7 @@ class Eraser:
             ends = self._progress_of(erasure).trim_ends
             topic_ids = {log.topic_id for log in erasure.logs}
             for host in self._hosts():
-                # After an election in doubt, a recorded trim may have to be made again.
+                # After an election that may have lost records, a recorded trim may have to be repeated.
                 lacks_trim = not _is_trimmed(host.partition.leading()[0], erasure, host.partition.key)
                 if host not in ends and (host.partition.key in erasure.untrimmed or lacks_trim):
                     # A standby's scheduled messages are from its time as a primary, with other topic ids.
@@ -246,7 +246,7 @@ def _is_trimmed(log: Log, erasure: Erasure, key: Key) -> bool:
 
 
 async def _finished_trim(host: MachineHost, end: int) -> ErasedLog | None:
-    """Return a coordinator's trim, if all its in-sync replicas start at `end` soon."""
+    """Return a coordinator's trim, if all in-sync replicas have trimmed to `end` within the timeout."""
     with suppress(MillpondError, TimeoutError):
         async with asyncio.timeout(TRIM_SECONDS_MAX):
             if host.is_leading and host.partition.bounds().log_start >= end:

@@ -46,7 +46,7 @@ class Prepared(NamedTuple):
 
 
 def groups_of(image: MetadataImage, topic: TopicImage) -> dict[str, bool]:
-    """Return the groups that have a queue in a topic, each with whether it has its dead letters there."""
+    """Return the groups that have a queue in a topic, each with whether the topic holds its dead letters."""
     names = topic.name, topic.name.rpartition(".")[0], topic.name.rsplit(".", 2)[0]
     relatives = [image.topics[image.topic_ids[name]] for name in names if name in image.topic_ids]
     groups = {}

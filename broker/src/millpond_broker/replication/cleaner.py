@@ -55,7 +55,7 @@ PASS_BACKOFF: Final = Backoff.between(SOON_SECONDS, 60.0)
 """The pause after a pass that failed, for instance because the disk is full. It is a quarter of the
 log's maximum compaction lag, within these bounds."""
 IN_THREAD_BYTES_MAX: Final = 256 << 10
-"""An erasure reads this much sooner than a process starts."""
+"""An erasure of up to this size runs in a thread, since starting a process would take longer."""
 
 
 class Cleaning(Protocol):

@@ -76,9 +76,9 @@ class JobRecords:
         no_room: Callable[[float], TooManyKeys | None],
         check_space: CheckSpace,
     ) -> None:
-        """`no_room` returns the error to raise if the index has a share of the keys that it may. The owner's
-        `Partition` describes `home`, `value_bytes_max`, `may_reject` and `is_local`. A directory keeps the
-        default of `may_reject`, because its owner may exit with the caller.
+        """`no_room` returns the error to raise if the index has reached this fraction of its key limit. The
+        owner's `Partition` describes `home`, `value_bytes_max`, `may_reject` and `is_local`. A directory
+        keeps the default of `may_reject`, because its owner may exit with the caller.
         """
         self.keys: Final = keys
         self.index: Final = keys.jobs

@@ -36,7 +36,7 @@ NOTHING_LISTED: Final = Listed({})
 
 
 def read_listed(files: Files, directory: Path) -> Listed:
-    """Return the stored list. A damaged list vouches for nothing, and so counts as a loss. Raises OSError."""
+    """Return the stored list. A damaged list proves nothing, and so counts as a loss. Raises OSError."""
     try:
         content = read_document(files, directory / _DOCUMENT, _DOCUMENT)
     except DocumentDamaged:

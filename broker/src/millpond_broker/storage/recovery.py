@@ -228,8 +228,8 @@ def _recover_once(
     *,
     shares_sync: bool,
 ) -> Recovered:
-    """Recover the log by this checkpoint. Raises LogDamaged if a batch that the checkpoint vouches for is
-    invalid.
+    """Recover the log by this checkpoint. Raises LogDamaged if a batch that the checkpoint records as
+    durable is invalid.
     """
     checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)

@@ -4,7 +4,7 @@ A client borrows before the gateway reads for it: with a `Loan` for what it send
 is read ahead from the brokers. A loan within `ALLOWANCE_BYTES` never waits, so small clients always pass.
 
 A request keeps its memory while brokers throttle its sender. So each credential has a `Share`, and a loan
-waits for that before it joins the line of all clients.
+waits for its share before it waits for the budget of all clients.
 
 Whoever holds more must give it back soon while others wait. Each protocol enforces that: it drops what can be
 read again, and disconnects a client that neither sends the rest of its request nor takes its response.
@@ -106,7 +106,7 @@ class Loan(Borrower):
         return self.budget.is_crowded or (self._of_share is not None and self._of_share.is_crowded)
 
     def resize(self, size: int, *, wanted: int = 0, is_urgent: bool = False) -> None:
-        """Hold `size` bytes from now on, even beyond the limit, and wait in line to hold `wanted` bytes.
+        """Hold `size` bytes from now on, even beyond the limit, and wait for a turn to hold `wanted` bytes.
 
         A loan that waits already keeps its place. One that `is_urgent` goes first: its owner has borrowed for
         the start of a request, and cannot give that back without the rest.

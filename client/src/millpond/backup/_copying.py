@@ -547,8 +547,8 @@ class Copier:
         return False
 
     def _has_later_epoch(self, key: TopicPartition, copy: PartitionCopy, term: int) -> bool:
-        """Whether a copy has records of a leader epoch that its log has not come to. Asked to continue it,
-        the leader would take itself for outdated, and not respond.
+        """Whether a copy has records of a leader epoch that its log has not reached. A fetch with that
+        epoch would make the leader consider itself outdated, and not respond.
         """
         log = self._logs[key]
         epoch = log.epoch_for(log.high_watermark)

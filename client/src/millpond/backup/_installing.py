@@ -57,7 +57,7 @@ async def create_topic(
         config=config,
         unset=sorted(inherited - {"cleanup_policy", "flush"}),
         min_insync=None,
-        reorder_keys=True,  # the records are in the partitions that they had
+        reorder_keys=True,  # restored records keep their partitions
     )
     return notes
 

@@ -1,6 +1,7 @@
 """Repeats the source's erasures in a standby (rule E6).
 
-`_following` notes them before it reads a moment. Whoever applies that moment begins them.
+`_following` records them in the standby's `Head` before it reads a recovery point (a *moment*). The process
+that applies that moment starts them.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from millpond.wire.erasures import DIGEST_BYTES, SALT_BYTES
 
 
 async def note_erasures(source: Connection, head: Head) -> list[str]:
-    """Add the source's new erasures to a head, and give up the records that were staged before them.
+    """Add the source's new erasures to a head, and discard the records that were staged before them.
 
     Returns the topics with an erasure that is not repeated, so that their copies have to be replaced: the
     source no longer lists it, or the standby has no topics yet.
     """
-    has_gone_back = head.loss is not None  # then the source uses numbers again
+    has_gone_back = head.loss is not None  # after a loss, the source reuses erasure numbers
     seen = 0 if has_gone_back else head.last_erasure
     last = (await calls.of_cluster(source, seen)).last
     if last == head.last_erasure or last < seen:

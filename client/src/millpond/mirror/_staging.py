@@ -285,8 +285,9 @@ class Staging:
                 await log.trim(end)
 
     async def leave_behind(self) -> list[int]:
-        """Between two runs: write a head that needs no earlier blob. Return the offset before which it needs
-        nothing, for each partition.
+        """Write a head that refers to no earlier blob. Call it only between two runs.
+
+        Returns, for each partition, the offset below which the staged records are obsolete.
         """
         await self.save(restages_blobs=True)
         async with self._writing_head:

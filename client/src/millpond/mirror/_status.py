@@ -74,7 +74,7 @@ async def status(client: Client) -> MirrorStatus:
     if STANDBY_TOPIC not in client.connection.view.topics:  # its first mirror is only just beginning
         return MirrorStatus(role=role.role, other=role.other_address)
     summary, now_ms = await standby.read_summary(client.connection)
-    if summary.is_exposed and await standby.requires_credentials(client.connection):  # secured since
+    if summary.is_exposed and await standby.requires_credentials(client.connection):  # secured meanwhile
         summary = summary._replace(is_exposed=False)
     return status_of(role, summary, now_ms)
 

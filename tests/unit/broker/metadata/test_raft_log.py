@@ -356,7 +356,7 @@ def test_a_directory_that_cannot_be_synced_ends_a_compaction_for_good(files: Sim
 
 
 def test_no_flipped_bit_loses_or_changes_what_was_durable(files: SimFiles) -> None:
-    """A Raft log that was closed vouches for all of itself: any flip is refused, or harmless."""
+    """A Raft log that was closed is known to be all durable: any flip is refused, or harmless."""
     raft_log = made(files)
     raft_log.set_term(2, "1")
     raft_log.append([*entries(1, 4, size=50), *entries(4, 6, term=2, size=700)])

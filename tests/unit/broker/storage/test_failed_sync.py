@@ -222,7 +222,7 @@ def test_a_failed_sync_while_rolling_takes_the_log_out_of_service(files: SimFile
     log.abandon()
 
 
-def test_a_roll_does_not_vouch_for_a_segment_whose_sync_is_failing_in_another_thread(
+def test_a_roll_does_not_count_a_segment_as_durable_while_its_sync_fails_in_another_thread(
     files: SimFiles,
 ) -> None:
     """Rule 40: the one descriptor reports a failure once, and the other thread was told."""

@@ -266,7 +266,7 @@ def test_the_clock_corrects_timestamps():
     assert IdempotencyKeys.restore(table.snapshot(), table.blocks).time_for(1) == 5000
 
 
-def test_a_log_that_begins_late_vouches_for_no_earlier_key():
+def test_a_log_that_begins_late_claims_no_knowledge_of_earlier_keys():
     log = open_log(files := disk(), OPTIONS)
     log.restart_at(50)
     log.close(1)

@@ -188,7 +188,7 @@ def damaged_below_a_seen_durable_end(files: SimFiles) -> int:
 def damaged_in_a_sealed_segment(files: SimFiles) -> int:
     with opened(files, OPTIONS) as log:
         fill(log, 2)
-        log.truncate(2)  # lowers the checkpoint: only the seal vouches for what follows
+        log.truncate(2)  # lowers the checkpoint: only the seal shows that what follows is durable
         fill(log, 3)
     files.kill()
     files.flip_bit(segment_path(0), 8 * (2 * BATCH_BYTES + 80))

@@ -94,7 +94,7 @@ def test_a_follower_never_stores_the_durable_end_of_its_leader(leaders_ends, dur
 @pytest.mark.parametrize("bit", range(8 * (STORED_BYTES + VALUE_BYTES)))
 def test_a_flipped_bit_anywhere_in_a_push_is_found(bit: int) -> None:
     """Rule 15: followers verify each batch before they append it. The 4 bytes of the frame that tell the
-    leader's durable end are vouched for with the rest.
+    leader's durable end are verified with the rest.
     """
     data = bytearray(leaders_push(1, 2))
     data[len(data) // 2 + bit // 8] ^= 1 << bit % 8

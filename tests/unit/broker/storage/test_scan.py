@@ -1,4 +1,4 @@
-"""Where bytes from a disk become batches: each one vouched for, or none."""
+"""Where bytes from a disk become batches: each one verified, or none."""
 
 from __future__ import annotations
 

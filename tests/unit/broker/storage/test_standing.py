@@ -190,7 +190,7 @@ def test_a_checkpoint_tells_what_is_durable_too(files: SimFiles) -> None:
 
 
 def test_a_checkpoint_of_an_earlier_version_knows_the_log_start(files: SimFiles) -> None:
-    """And no clean close that vouches for less than is needed now."""
+    """And no clean close that records less than this version needs."""
     log = filled(files)
     log.trim(2)
     log.note_high_watermark(7)

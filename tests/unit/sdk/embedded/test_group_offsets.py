@@ -228,4 +228,4 @@ def test_a_commit_past_the_end_is_not_believed_though_the_offsets_log_is_damaged
 
 
 DURABLE = {"log_start": 0, "durable_end": 2, "corrupt_at": None, "clean": None}
-"""A checkpoint that vouches for both commits: damage is corruption then, and no torn write."""
+"""A checkpoint that records both commits as durable: damage is then corruption, not a torn write."""

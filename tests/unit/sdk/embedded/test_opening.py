@@ -239,7 +239,7 @@ def test_settings_may_come_as_text(directory: Path) -> None:
 
 
 def crashed(directory: Path) -> None:
-    """A queue with one more record that no clean close vouches for: recovery has work to do."""
+    """A queue with one more record after its last clean close: recovery has work to do."""
     queue = embedded.open(directory, files=WatchedFiles(syncs_really=False))
     queue.produce(b"k", b"w")
     queue._store.closing = True

@@ -33,13 +33,13 @@ def handler() -> Iterator[Kept]:
 
 
 def test_a_busy_handler_gets_records_of_the_thread_later_and_in_their_order(handler: Kept) -> None:
-    """The handler's lock is held while the thread logs, and given back only when the thread has gone on."""
-    gone_on, free = threading.Event(), threading.Event()
+    """The handler's lock is held while the thread logs, and released only after the logging calls return."""
+    has_logged, free = threading.Event(), threading.Event()
 
     async def work() -> None:
         LOGGER.warning("one")
         LOGGER.warning("two")
-        gone_on.set()
+        has_logged.set()
         while len(handler.messages) < 3:
             await asyncio.sleep(0)
             if free.is_set():
@@ -58,7 +58,7 @@ def test_a_busy_handler_gets_records_of_the_thread_later_and_in_their_order(hand
     handler.acquire()
     try:
         thread.start()
-        assert gone_on.wait(30)
+        assert has_logged.wait(30)
         assert handler.messages == []
         LOGGER.warning("of another thread")  # the lock's owner may log as ever
         assert handler.messages.pop() == "of another thread"

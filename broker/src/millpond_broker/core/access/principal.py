@@ -17,7 +17,7 @@ class Principal:
     kind: Kind
     roles: tuple[str, ...] = ()
     is_local: bool = True
-    """False if an issuer vouches for it. Its name then begins with the issuer's."""
+    """False if an issuer authenticates it. Its name then begins with the issuer's."""
     groups: frozenset[str] = frozenset()
     """Its groups at the issuer, such as `corp:group:support`."""
 

@@ -279,7 +279,7 @@ class Stream:
         )
 
     def confirm(self, pong: int) -> None:
-        """Handle a pong, after the subscriptions that the same response ends. It vouches for the others."""
+        """Handle a pong. It confirms the leases of the subscriptions that the same response has not ended."""
         held_until = pong / 1000 + CONFIRMED_SECONDS
         for partition in self.partitions.values():
             partition.subscription.held_until = max(partition.subscription.held_until, held_until)

@@ -48,7 +48,7 @@ def test_an_eligible_log_or_its_continuation_wins(copies, winner, needs_consent)
     assert (choice.copy.broker_id, choice.gap is not None) == (winner, needs_consent)
 
 
-def test_a_member_that_has_reported_a_loss_vouches_for_nothing():
+def test_a_member_that_has_reported_a_loss_does_not_rule_out_a_gap():
     state = replace(STATE, leader=None, isr=(), elr=(1, 2), cuts=(Truncation(1, 3, 10),))
     assert choose(state, [log(1, 10)]).gap is not None
     assert choose(state, [log(1, 10), log(2, 10)]).gap is None

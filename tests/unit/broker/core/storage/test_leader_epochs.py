@@ -56,7 +56,7 @@ def test_an_epoch_that_wrote_nothing_leaves_no_entry() -> None:
     [(40, 3), (26, 3), (25, 2), (24, 2), (11, 2), (10, 1), (9, 1), (1, 1), (0, 0)],
 )
 def test_a_cut_forgets_epochs_that_began_at_or_past_the_new_end(log_end: int, left: int) -> None:
-    """Rules 1 and 4: an epoch without a batch in the log is not one the log can vouch for."""
+    """Rules 1 and 4: the log keeps only the epochs of which it has a batch."""
     epochs = LeaderEpochs(ENTRIES)
     epochs.truncate_from_end(log_end)
     assert epochs.entries() == ENTRIES[:left]

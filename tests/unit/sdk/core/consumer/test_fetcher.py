@@ -534,7 +534,7 @@ def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) ->
             if faults and parts and rng.random() < 0.1:
                 part = parts[-1]
                 corrupted = bytearray(part.batches or b"?")
-                # The last byte: not a base offset, for which its place alone vouches (see the test on that).
+                # The last byte: not a base offset, which only its position verifies (see the test on that).
                 corrupted[-1] ^= 1 << rng.randrange(8)
                 part.batches = bytes(corrupted) if part.batches else b""
             made.received(session, parts, now)

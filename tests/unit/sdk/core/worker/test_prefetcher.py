@@ -264,7 +264,7 @@ async def test_after_a_suspension_prefetched_messages_are_released_and_the_broke
     assert worker.lease(2) is not None
 
 
-async def test_a_pong_does_not_vouch_for_the_leases_of_a_subscription_that_has_ended():
+async def test_a_pong_does_not_confirm_the_leases_of_a_subscription_that_has_ended():
     worker = Worker()
     worker.leases(1, [b""] * 2)
     worker.stream.tier.ended(worker.stream, 1, 0.0)

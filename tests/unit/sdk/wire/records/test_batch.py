@@ -306,9 +306,7 @@ def read_framed(data: bytes) -> Batch:
 
 
 def peak_bytes_of_refusal(batch: Batch) -> int:
-    """The most that was allocated at once until a batch was refused, which a checksum vouches
-    for.
-    """
+    """Return the peak allocation until a batch with a valid checksum is rejected."""
     for codec in PACKING:
         decode_batch(encode_batch([b"warm" * 100], 0, codec=codec))
     parsed = parse_batch(batch.data)

@@ -1,4 +1,4 @@
-"""The 8 bytes in front of a stored batch: what they vouch for, and what they say of the durable
+"""The 8 bytes in front of a stored batch: what their checksum covers, and what they say of the durable
 end.
 """
 
@@ -31,7 +31,7 @@ def test_a_frame_is_a_checksum_and_the_distance_to_the_durable_end() -> None:
     assert (FRAME_BYTES, PREFIX_BYTES) == (8, 29)
 
 
-def test_only_what_the_batch_leaves_bare_is_vouched_for() -> None:
+def test_the_frame_covers_only_what_the_checksum_of_the_batch_does_not() -> None:
     assert pack_frame(HEADER, 990, 1_000) == pack_frame(HEADER[:CRC_START], 990, 1_000)
 
 
