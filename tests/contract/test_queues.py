@@ -303,9 +303,9 @@ def test_all_messages_of_given_keys_are_selected(queue):
 def test_a_purge_of_dead_letters_spares_one_that_is_redriven_meanwhile(queue, monkeypatch):
     find, select, redriven = Admin._selections, SingleMessages._select, []
 
-    async def find_and_redrive(admin, *given):
+    async def find_and_redrive(admin, *given, **named):
         monkeypatch.setattr(Admin, "_selections", find)
-        found = await find(admin, *given)
+        found = await find(admin, *given, **named)
         redriven.append(await admin.redrive(queue.topic, queue.group, keys=[b"b"]))
         return found
 

@@ -12,13 +12,12 @@ from millpond.wire.erasures import Covered, Erasing, digests_of
 from millpond.wire.errors import InvalidRequest, UnknownTopic
 from millpond.wire.jobs import is_state_of_app
 from millpond.wire.partitioner import KEY_HASHES
-from millpond.wire.ranges import Range
 from millpond.wire.records.batch import encode_batch
+from millpond.wire.selections import Selection
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.deferred.page import REASON_CHARACTERS_MAX, REASONS_MAX
-from millpond_broker.core.queues.selection import Selection
 from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_topic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.proposer import Proposing
@@ -114,10 +113,10 @@ class Preparing:
         is_held_up = bool(groups) and partition.stable_end < end
         for group, has_letters in groups.items():
             queue = Queue(group, topic_id, number)
-            dead = Selection([State.DEAD], Range(0, end), keys, letters_of=group if has_letters else "")
+            dead = Selection([State.DEAD], 0, end, keys, dead_letters_of=group if has_letters else "")
             if has_letters:
                 await self._purge(queue, dead)
-                await self._count_reasons(queue, Selection([State.DEAD], letters_of=group), reasons)
+                await self._count_reasons(queue, Selection([State.DEAD], dead_letters_of=group), reasons)
             await self._purge(queue, dead._replace(states=_UNSETTLED))
             # A message that is dead already gets its letter, which must be there before the letters are
             # erased.
@@ -148,14 +147,14 @@ class Preparing:
 
     async def _purge(self, queue: Queue, selection: Selection) -> None:
         if await self._has_any(queue, selection):  # a purge would store a state for a group that has none
-            await self._queues.change_selected(queue, selection, "purge", None, 0)
+            await self._queues.change_selected(queue, selection, "purge")
 
     async def _has_any(self, queue: Queue, selection: Selection) -> bool:
-        async with aclosing(self._queues.select(queue, selection, 1)) as found:
+        async with aclosing(self._queues.select(queue, selection._replace(limit=1))) as found:
             return await anext(found, None) is not None
 
     async def _count_reasons(self, queue: Queue, letters: Selection, counts: Counter[str]) -> None:
-        async with aclosing(self._queues.select(queue, letters, 0)) as found:
+        async with aclosing(self._queues.select(queue, letters)) as found:
             async for letter in found:
                 reason = letter.listed.reason[:REASON_CHARACTERS_MAX]
                 if reason in counts or len(counts) < REASONS_COUNTED_MAX:

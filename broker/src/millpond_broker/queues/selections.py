@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from itertools import chain
@@ -17,6 +17,7 @@ from millpond.wire.errors import BrokerNotReady, OffsetOutOfRange
 from millpond.wire.ranges import Range, ranges_of
 from millpond.wire.records.batch import decode_batch
 from millpond.wire.records.record import NO_HEADERS, Record
+from millpond.wire.selections import Selection
 from millpond_broker.core.queues.administration import (
     Listed,
     State,
@@ -33,9 +34,10 @@ from millpond_broker.core.queues.selection import (
     Action,
     Moment,
     Selected,
-    Selection,
     blocking_offsets,
     failure_in,
+    has_record,
+    has_wait,
 )
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.receipt_calls import ReceiptCall
@@ -93,9 +95,7 @@ class Selections:
         partition: Partition,
         selection: Selection,
         list_page: ListPage,
-        *,
         action: Action,
-        limit: int,
     ) -> int:
         """Change the selected messages, and return how many. Durable when this returns."""
         dispatcher = self._dispatchers.of(group, *partition.key)
@@ -109,7 +109,7 @@ class Selections:
             await search.prepare()
             with table.records.suspended():
                 offsets = {it.listed.offset async for it in search.selected(self._clock.now_ms())}
-                ranges = [Range(*it) for it in ranges_of(sorted(offsets)[: limit or None])]
+                ranges = [Range(*it) for it in ranges_of(sorted(offsets)[: selection.limit])]
                 count = 0
                 # The oldest go last. If the call fails, they still hold back what is left of their keys.
                 for end in range(len(ranges), 0, -TOGETHER):
@@ -166,7 +166,7 @@ class _Search:
 
     @property
     def _needs_records(self) -> bool:
-        return bool(self.selection.keys or self.selection.letters_of)
+        return bool(self.selection.keys or self.selection.dead_letters_of)
 
     async def prepare(self) -> None:
         """Do all reading now, so that `selected` needs no disk."""
@@ -184,12 +184,12 @@ class _Search:
         async for part in self._candidates():
             for found in [moment.of(*candidate) for candidate in part]:
                 is_wanted = found.state in selection.states and selection.reason in found.listed.reason
-                if is_wanted and selection.has_wait(found):
+                if is_wanted and has_wait(selection, found):
                     yield found
 
     async def _pages(self, reason: str, now_ms: int) -> AsyncIterator[tuple[State, list[Listed]]]:
-        for state in self.selection.states:
-            start, end = self.selection.offsets
+        for state in map(State, self.selection.states):
+            start, end = self.selection.start, self.selection.end
             while start < end:
                 page = await self.list_page(state, start, reason, now_ms)
                 yield state, [listed for listed in page if listed.offset < end]
@@ -212,19 +212,21 @@ class _Search:
     async def _offsets(self) -> AsyncIterator[list[int]]:
         """Yield ascending parts of the offsets that may be selected."""
         if self.selection.keys:
-            yield await self._offsets_of_keys()
+            yield await self._offsets_of_keys(self.selection.keys)
         elif self.selection.only_blocking:
-            for part in blocking_offsets(self.table, self.selection.offsets, self.began_ms):
+            for part in blocking_offsets(
+                self.table, Range(self.selection.start, self.selection.end), self.began_ms
+            ):
                 await asyncio.sleep(0)
                 yield part
         else:
             async for _, page in self._pages("", self.began_ms):
                 yield [listed.offset for listed in page]
 
-    async def _offsets_of_keys(self) -> list[int]:
+    async def _offsets_of_keys(self, keys: Collection[bytes]) -> list[int]:
         """An ordered queue knows the keys of its unsettled records, up to some offset."""
-        table, keys, (start, end) = self.table, self.selection.keys, self.selection.offsets
-        end = min(end, table.high_watermark)
+        table, start = self.table, self.selection.start
+        end = min(self.selection.end, table.high_watermark)
         known: Iterable[int] = ()
         known_end = 0
         if table.has_letters and State.SETTLED not in self.selection.states:
@@ -247,9 +249,11 @@ class _Search:
             open_parts = (table.progress.cover_unsettled(*part) for part in ranges_of(offsets))
             offsets = [at for parts in open_parts for part in parts for at in range(*part)]
         return [
-            _Candidate(message.offset, message.key, failure_in(message) if selection.letters_of else None)
+            _Candidate(
+                message.offset, message.key, failure_in(message) if selection.dead_letters_of else None
+            )
             async for message in self._read(offsets)
-            if selection.has_record(message, table, self.began_ms)
+            if has_record(selection, message, table, self.began_ms)
         ]
 
     async def _read(self, offsets: list[int]) -> AsyncIterator[Message]:

@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.selections import Selection
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.transaction_inquiry import Ask
@@ -45,7 +46,7 @@ from millpond_broker.core.queues.deferred.page import OTHER_REASONS
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.machine import ReadProgress
-from millpond_broker.core.queues.selection import Action, Selected, Selection
+from millpond_broker.core.queues.selection import Action, Selected
 from millpond_broker.core.queues.settings import effective_settings_of, is_dead_letter_topic
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
@@ -265,25 +266,17 @@ class WorkQueues:
             raise BrokerNotReady(reason="the queue's filter is still reading its backlog")
         return listed
 
-    def select(self, queue: Queue, selection: Selection, limit: int) -> AsyncGenerator[Selected]:
-        """Yield the selected messages. `limit`: the caller is likely to stop after this many; 0: never."""
+    def select(self, queue: Queue, selection: Selection) -> AsyncGenerator[Selected]:
+        """Yield the selected messages. The caller stops at the selection's `limit`."""
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return self._selections.find(
-            queue.group, partition, selection, self._lister(queue, 0 if selection.letters_of else limit)
-        )
+        page_size = 0 if selection.dead_letters_of else selection.limit or 0
+        return self._selections.find(queue.group, partition, selection, self._lister(queue, page_size))
 
-    async def change_selected(
-        self, queue: Queue, selection: Selection, action: Action, leader_epoch: int | None, limit: int
-    ) -> int:
-        """Change the selected messages, and return how many. `leader_epoch`: as in `change`. A purge
-        takes only the first `limit` messages, unless that is 0.
-        """
+    async def change_selected(self, queue: Queue, selection: Selection, action: Action) -> int:
+        """Change the selected messages, and return how many."""
         partition = self._partitions.find(queue.topic_id, queue.number)
-        start, end = selection.offsets
-        selection = selection._replace(offsets=Range(start, partition.resumed_at(end, leader_epoch)))
-        return await self._selections.change(
-            queue.group, partition, selection, self._lister(queue), action=action, limit=limit
-        )
+        selection = selection._replace(end=partition.resumed_at(selection.end, selection.leader_epoch))
+        return await self._selections.change(queue.group, partition, selection, self._lister(queue), action)
 
     async def forget_reasons(self, queue: Queue, kept: Collection[str]) -> None:
         """Store a queue without the reasons of erased messages. See `PendingChanges.forget_reasons`."""

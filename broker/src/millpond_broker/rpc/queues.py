@@ -26,6 +26,7 @@ from millpond.wire.fair import checked_fair
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import OFFSET_MAX, Range
 from millpond.wire.records.batch import encode_batch
+from millpond.wire.selections import Selection
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import Content
@@ -33,7 +34,7 @@ from millpond_broker.core.queues.administration import LISTED_MAX, Listed, State
 from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.progress import Limit, awaits_operator
-from millpond_broker.core.queues.selection import Action, Selected, Selection
+from millpond_broker.core.queues.selection import Action, Selected
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted
@@ -225,7 +226,9 @@ class QueueService:
         messages = list[pb.ListedWork]()
         counts, reasons = Counter[int](), Counter[str]()
         oldest = None
-        async with aclosing(queues.select(queue, _decode_selection(request), limit)) as selected:
+        async with aclosing(
+            queues.select(queue, _decode_selection(request)._replace(limit=limit))
+        ) as selected:
             async for found in selected:
                 if limit:
                     messages.append(_encode_selected(found, leader_epoch))
@@ -245,10 +248,8 @@ class QueueService:
             raise InvalidRequest(reason=f"action {request.action} is not supported")
         changed = await self._broker.queues().change_selected(
             _queue_of(request.selection),
-            _decode_selection(request.selection),
+            _decode_selection(request.selection)._replace(leader_epoch=_epoch_of(request)),
             action,
-            _epoch_of(request),
-            request.selection.limit,
         )
         return pb.ChangeSelectedResponse(changed=changed)
 
@@ -437,13 +438,15 @@ def _decode_selection(request: pb.SelectWorkRequest) -> Selection:
         raise InvalidRequest(reason="a selection needs states, and keys for settled messages")
     return Selection(
         states,
-        Range(request.start, request.end if request.HasField("end") else OFFSET_MAX),
-        dict.fromkeys(request.keys),
+        request.start,
+        request.end if request.HasField("end") else OFFSET_MAX,
+        dict.fromkeys(request.keys) or None,
         request.reason,
         request.only_blocking,
         request.only_failed,
         request.group if request.own_letters else "",
         (request.origin.partition, request.origin.offset) if request.HasField("origin") else None,
+        request.limit or None,
     )
 
 

@@ -47,7 +47,6 @@ from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin
 from millpond.admin.load import LoadAdmin
 from millpond.admin.queue_contents import QueueContents
-from millpond.admin.queue_contents._task_queues import JobReader
 from millpond.admin.queues import QueueAdmin
 from millpond.admin.rebalance import RebalanceAdmin
 from millpond.admin.rights import RightsAdmin
@@ -274,7 +273,7 @@ class Admin(
         self, connection: Connection, table: Callable[[str], LazyTable[bytes, bytes]] | None = None
     ) -> None:
         self._connection = connection
-        self._job_reader = None if table is None else JobReader(self.scan_queue, table)
+        self._open_table = table
 
     async def create_topic(
         self,

@@ -69,11 +69,10 @@ class LaneAdmin(Admin):
 class RecentAdmin(LaneAdmin):
     """Its `scan_queue` begins with the newest messages in every state. Take each page as a whole."""
 
-    async def narrowed(self, cursor: Cursor, group: str, since_ms: int) -> Cursor | None:
+    async def narrowed(self, cursor: Cursor, since_ms: int) -> Cursor | None:
         """Return a cursor without the offsets before the first record from this time on."""
         spans = spans_of(cursor)
-        wanted = self._make_filter(group, since_ms, None, None, limit=None, timeout=None)
-        starts = await self._start_offsets(list(spans), wanted)
+        starts = await self._start_offsets(list(spans), since_ms, self._connection.deadline(None))
         rest = cursor_of({key: (max(start, starts[key]), end) for key, (start, end) in spans.items()})
         return rest and rest._replace(part=cursor.part)
 

@@ -11,13 +11,15 @@ from typing import Final
 
 from millpond._core.admin.queue_settings import QueueSettings
 from millpond._core.backoff import Deadline
+from millpond._core.queue_messages import checked_keys
 from millpond._core.queue_topics import tiers
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.admin.selections import Selection, change_selected, list_selected
+from millpond._transport.admin.selections import change_selected, list_selected
 from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queue_contents._redrive import REORDER_REMEDY
+from millpond.admin.queue_contents._search import checked_selection
 from millpond.consumer import Consumer
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.durations import Duration, in_seconds
@@ -26,6 +28,7 @@ from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond.wire.ranges import OffsetSet, ranges_of
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 from millpond.wire.timestamps import milliseconds
 
 _STILL_WAITING: Final[Mapping[str | None, str]] = {
@@ -80,17 +83,25 @@ class QueueReruns(QueueContents):
             InvalidRequest: Nothing was retried, since a key is paused or waits for a slot.
             OperationTimeout: The call did not finish in time. Repeat it for the remaining messages.
         """
-        wanted = self._make_filter(
-            group, since, reason, id, keys=keys, limit=None, timeout=in_seconds(timeout), changes=not dry_run
+        connection, deadline = self._connection, self._connection.deadline(in_seconds(timeout))
+        selection = checked_selection(("ready", "waiting"), reason=reason, keys=keys)._replace(
+            only_blocking=True
         )
-        await catch_up(self._connection, wanted.deadline)  # a priority's topic may be new
-        connection, deadline = self._connection, wanted.deadline
-        selected = await self._selections(topic, ("ready", "waiting"), wanted._replace(only_blocking=True))
+        await catch_up(connection, deadline)  # a priority's topic may be new
+        selected = await self._selections(
+            topic,
+            group,
+            selection,
+            deadline,
+            since=since,
+            message_id=id,
+            access="view" if dry_run else "change",
+        )
         if keys is None and id is None:
             found = await calls.describe(connection, group, dict.fromkeys(selected, 0), deadline)
             selected = {key: it._replace(only_failed=not found[key].ordered) for key, it in selected.items()}
         if dry_run:
-            return await self._count(selected, wanted)
+            return await self._count(group, selected, None, deadline)
         retried = await change_selected(connection, group, selected, "retry", deadline)
         if keys is not None and not retried:
             for page in (await list_selected(connection, group, selected, deadline)).values():
@@ -155,33 +166,31 @@ class QueueReruns(QueueContents):
         until_ms = None if until is None else milliseconds(until, "until")
         if until_ms is not None and until_ms < since_ms:
             raise InvalidConfig(key="until", reason="is before `since`")
-        wanted = self._make_filter(
-            group, since_ms, None, None, keys=keys, limit=None, timeout=in_seconds(timeout)
-        )
-        connection, deadline = self._connection, wanted.deadline
+        keys = checked_keys(keys)
+        connection, deadline = self._connection, self._connection.deadline(in_seconds(timeout))
         await catch_up(connection, deadline)  # a priority's topic may be new
         queue = await self._require_queue(topic, group, deadline)
         if queue.settings.ttl and not topic.endswith(DEAD_LETTERS):
             unexpired_ms = round(1000 * (time.time() - queue.settings.ttl))
-            wanted = wanted._replace(since_ms=max(since_ms, unexpired_ms))
+            since_ms = max(since_ms, unexpired_ms)
         known = connection.view.topics
         partitions = self._partitions_of(tiers(topic, known))
-        starts = await self._start_offsets(partitions, wanted)
+        starts = await self._start_offsets(partitions, since_ms, deadline)
         questions = [
             OffsetQuestion(known[key.topic], key.partition, next_offset=starts[key]) for key in partitions
         ]
         logs = await list_offsets(connection, questions, deadline)
         ends = {key: logs[key].high_watermark for key in partitions}
         if until_ms is not None:
-            stops = await self._start_offsets(partitions, wanted._replace(since_ms=until_ms))
+            stops = await self._start_offsets(partitions, until_ms, deadline)
             ends = {key: max(starts[key], min(ends[key], stops[key])) for key in partitions}
         may_reorder = not reorder_keys and known[topic].config.get("has_grown") == "true"
         guards_keys = may_reorder and await self._ttl_if_ordered(topic, group, deadline) is not None
-        if wanted.keys is not None:
-            spans = {key: Selection(["settled"], starts[key], ends[key], wanted.keys) for key in partitions}
+        if keys is not None:
+            spans = {key: Selection(["settled"], starts[key], ends[key], keys) for key in partitions}
             if guards_keys:
                 await self._reject_moved_keys(group, spans, deadline)
-            found = await list_selected(connection, group, spans if wanted.keys else {}, deadline)
+            found = await list_selected(connection, group, spans, deadline)
             of_keys = {key: ranges_of(it.offset for it in page) for key, page in found.items()}
             if not dry_run:
                 return await calls.replay(connection, group, of_keys, deadline)
@@ -220,7 +229,7 @@ class QueueReruns(QueueContents):
         of_moved = {
             place: span._replace(keys=moved, limit=1)
             for place, span in spans.items()
-            if (moved := [key for key in span.keys if self._has_moved(place, key)])
+            if (moved := [key for key in span.keys or () if self._has_moved(place, key)])
         }
         if any((await list_selected(self._connection, group, of_moved, deadline)).values()):
             raise InvalidRequest(reason=_KEYS_HAVE_MOVED)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeVar
 
@@ -27,9 +27,17 @@ from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.admin.selections import PAGE, Selection, list_selected
+from millpond._transport.admin.selections import PAGE, list_selected
 from millpond.admin.queue_contents import QueueContents
-from millpond.admin.queue_contents._search import STATES, QueueMessage, State, Stored, queue_message
+from millpond.admin.queue_contents._search import (
+    STATES,
+    QueueMessage,
+    State,
+    Stored,
+    checked_place,
+    checked_selection,
+    queue_message,
+)
 from millpond.admin.queue_contents._task_queues import check_job_order
 from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
@@ -37,6 +45,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 
 T = TypeVar("T")
 
@@ -136,26 +145,26 @@ class ScanAdmin(QueueContents):
             UnknownGroup: The topic has no queue for this group.
             InvalidConfig: `after` is not a cursor of this scan, or `state`, `id` or `each` is invalid.
         """
-        if state is not None and state not in STATES:
-            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
-        wanted = self._make_filter(group, since, None, id, keys=keys, limit=None, timeout=in_seconds(timeout))
+        selection = checked_selection(STATES if state is None else (state,), keys=keys)
+        checked_place(id)
+        deadline = self._connection.deadline(in_seconds(timeout))
         if after is None:
             # The first dead letter may have just created its topic.
-            await catch_up(self._connection, wanted.deadline)
-        await self._require_queue(topic, group, wanted.deadline)
-        names = await self._tiers_of(topic, group, wanted.deadline)
+            await catch_up(self._connection, deadline)
+        await self._require_queue(topic, group, deadline)
+        names = await self._tiers_of(topic, group, deadline)
         others = self._partitions_of(names)
 
         async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
             its = next(each for each in STATES if each == part)
             if its == "dead" and cursor is None:
-                await calls.wait_for_letters(self._connection, group, others, wanted.deadline)
+                await calls.wait_for_letters(self._connection, group, others, deadline)
             letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
             scanned = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
             backward = its == "dead" and not oldest_first
             if cursor is None:
-                starts = await self._start_offsets(scanned, wanted)
-                spans = _narrowed(await self._spans_from(starts, wanted.deadline), letters, id)
+                starts = await self._start_offsets(scanned, since, deadline)
+                spans = _narrowed(await self._spans_from(starts, deadline), letters, id)
             elif not (spans := spans_of(cursor)).keys() <= set(scanned):
                 raise foreign_cursor()
 
@@ -166,8 +175,8 @@ class ScanAdmin(QueueContents):
                     its,
                     key in letters,
                     len(spans),
-                    wanted.deadline,
-                    wanted.keys,
+                    deadline,
+                    selection.keys,
                 )
                 return await self._read_queue(reading, span, count, backward=backward)
 
@@ -206,7 +215,7 @@ class ScanAdmin(QueueContents):
         if action not in ("redrive", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
         records = list(records)
-        await check_job_order(self._job_reader, group, group, action, records)
+        await check_job_order(self._open_table, group, group, action, records)
         deadline = self._connection.deadline(timeout)
         seen = map(calls.Seen.of, records)
         if action == "redrive":
@@ -248,9 +257,10 @@ class ScanAdmin(QueueContents):
     async def _list(self, reading: _Reading, start: int, limit: int) -> list[calls.Listed]:
         if reading.keys is not None:
             selection = Selection([reading.state], start, keys=reading.keys, limit=limit)
-            asked = {reading.key: selection} if reading.keys else {}
-            found = await list_selected(self._connection, reading.group, asked, reading.deadline)
-            return found.get(reading.key, [])
+            found = await list_selected(
+                self._connection, reading.group, {reading.key: selection}, reading.deadline
+            )
+            return found[reading.key]
         return await calls.list_page(
             self._connection,
             reading.group,
@@ -335,7 +345,7 @@ class _Reading(NamedTuple):
     partitions: int
     """How many partitions share the step."""
     deadline: Deadline
-    keys: frozenset[bytes] | None
+    keys: Collection[bytes] | None
 
 
 def _narrowed(

@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from enum import Enum, auto
+from enum import StrEnum, auto
 from functools import cache
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
@@ -40,7 +40,7 @@ LISTED_PAGES: Final = 2
 """How many pages of deferred records one part of a listing searches."""
 
 
-class State(Enum):
+class State(StrEnum):
     """The state of a record, as administrators see it."""
 
     READY = auto()

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Literal, NamedTuple, TypeAlias
 
 from millpond.wire.companions import DEAD, EXPIRES
-from millpond.wire.ranges import OFFSET_MAX, Range
+from millpond.wire.ranges import Range
+from millpond.wire.selections import Selection
 from millpond_broker.core.queues.administration import (
     Listed,
     State,
@@ -27,37 +28,22 @@ from millpond_broker.core.queues.progress import NEVER_LEASED
 Action: TypeAlias = Literal["purge", "retry", "skip"]
 
 
-class Selection(NamedTuple):
-    """Which messages of one partition an administrator means."""
+def has_wait(selection: Selection, found: Selected) -> bool:
+    """Whether a message waits as the selection requires."""
+    if selection.only_failed and not found.listed.failures:
+        return False
+    return found.is_blocking or not selection.only_blocking
 
-    states: Collection[State]
-    offsets: Range = Range(0, OFFSET_MAX)
-    keys: Collection[bytes] = ()
-    """Empty: any key."""
-    reason: str = ""
-    only_blocking: bool = False
-    """Whether to select only messages that wait for something other than their turn."""
-    only_failed: bool = False
-    """With `only_blocking`: whether to leave out those that have never failed."""
-    letters_of: str = ""
-    """In the dead-letter topic of a group's queue: that group. Other groups' letters are left out."""
-    origin: tuple[int, int] | None = None
-    """With `letters_of`: the partition and offset of the message whose letters are meant."""
 
-    def has_wait(self, found: Selected) -> bool:
-        """Whether a message waits as the selection requires."""
-        if self.only_failed and not found.listed.failures:
-            return False
-        return found.is_blocking or not self.only_blocking
-
-    def has_record(self, message: Message, table: LeaseTable, now_ms: int) -> bool:
-        """Whether a record fits, whatever its state."""
-        if self.keys and message.key not in self.keys:
-            return False
-        if not self.letters_of:
-            return State.SETTLED not in self.states or _may_run_again(message, table, now_ms)
-        group, *origin = (_fact_of(message, name) for name in ("group", "partition", "offset"))
-        return group == self.letters_of and (self.origin is None or origin == [*map(str, self.origin)])
+def has_record(selection: Selection, message: Message, table: LeaseTable, now_ms: int) -> bool:
+    """Whether a record fits the selection, whatever its state."""
+    if selection.keys is not None and message.key not in selection.keys:
+        return False
+    if not selection.dead_letters_of:
+        return State.SETTLED not in selection.states or _may_run_again(message, table, now_ms)
+    group, *origin = (_fact_of(message, name) for name in ("group", "partition", "offset"))
+    has_origin = selection.origin is None or origin == [*map(str, selection.origin)]
+    return group == selection.dead_letters_of and has_origin
 
 
 class Selected(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.backoff import Deadline
@@ -13,6 +13,7 @@ from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 
 PAGE: Final = 10_000
 """The most messages that one request lists."""
@@ -21,22 +22,6 @@ KEYS_MAX: Final = 1000
 
 Action = Literal["purge", "retry", "skip"]
 _ACTIONS: Final = {"purge": pb.WORK_ACTION_PURGE, "retry": pb.WORK_ACTION_RETRY, "skip": pb.WORK_ACTION_SKIP}
-
-
-class Selection(NamedTuple):
-    """Some messages of one partition. The fields are those of `SelectWorkRequest`."""
-
-    states: Collection[str]
-    start: int = 0
-    end: int = OFFSET_MAX
-    keys: Collection[bytes] = ()
-    reason: str = ""
-    only_blocking: bool = False
-    only_failed: bool = False
-    own_letters: bool = False
-    origin: tuple[int, int] | None = None
-    limit: int | None = None
-    leader_epoch: int | None = None
 
 
 class Counted(NamedTuple):
@@ -51,7 +36,7 @@ async def list_selected(
 ) -> dict[TopicPartition, list[Listed]]:
     """Return each partition's first messages, up to its limit. A selection without keys has one state."""
     found = {key: list[Listed]() for key in selections}
-    left = dict(selections)
+    left = _with_keys(selections)
     while left:
         sizes = {key: min(PAGE, (it.limit or OFFSET_MAX) - len(found[key])) for key, it in left.items()}
         requests = {
@@ -69,7 +54,10 @@ async def list_selected(
 async def count_selected(
     connection: Connection, group: str, selections: Mapping[TopicPartition, Selection], deadline: Deadline
 ) -> Counted:
-    requests = {key: _request(connection, group, key, it._replace(limit=0)) for key, it in selections.items()}
+    requests = {
+        key: _request(connection, group, key, it._replace(limit=0))
+        for key, it in _with_keys(selections).items()
+    }
     counted = Counted(Counter(), Counter(), {})
     for key, response in (await ask_leaders(connection, "Select", requests, deadline)).items():
         counted.by_state.update({name: response.counts.get(it, 0) for name, it in STATE_NUMBERS.items()})
@@ -93,7 +81,7 @@ async def change_selected(
             action=_ACTIONS[action],
             leader_epoch=it.leader_epoch,
         )
-        for key, it in selections.items()
+        for key, it in _with_keys(selections).items()
     }
     # A repeated request would not count what the first has changed, so a large backlog gets time.
     attempt_s = connection.left_s(deadline) / 2
@@ -119,17 +107,22 @@ async def skip_failed(
     return skipped
 
 
+def _with_keys(selections: Mapping[TopicPartition, Selection]) -> dict[TopicPartition, Selection]:
+    """Leave out the selections of no key, since a request without keys selects every key."""
+    return {key: it for key, it in selections.items() if it.keys is None or it.keys}
+
+
 def _request(connection: Connection, group: str, key: TopicPartition, of: Selection) -> pb.SelectWorkRequest:
     return pb.SelectWorkRequest(
         **queue_request_fields(connection, group, key),
         states=[STATE_NUMBERS[state] for state in of.states],
         start=of.start,
         end=of.end,
-        keys=sorted(of.keys),
+        keys=sorted(of.keys or ()),
         reason=of.reason,
         only_blocking=of.only_blocking,
         only_failed=of.only_failed,
-        own_letters=of.own_letters,
+        own_letters=bool(of.dead_letters_of),
         origin=of.origin and pb.MessageOrigin(partition=of.origin[0], offset=of.origin[1]),
         limit=min(of.limit or 0, 2**32 - 1),
     )

@@ -6,25 +6,27 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 
+from millpond._core.backoff import Deadline
 from millpond._core.queue_messages import Cancellation, checked_key, checked_wait
 from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
-from millpond._transport.admin.selections import Selection, change_selected, count_selected
+from millpond._transport.admin.selections import change_selected, count_selected
 from millpond.admin.queue_contents._description import _unsettled_count
 from millpond.admin.queue_contents._redrive import QueueRedrive
 from millpond.admin.queue_contents._search import (
     STATES,
     State,
-    _checked_state,
     _FoundMessage,
-    _MessageFilter,
+    checked_selection,
 )
-from millpond.admin.queue_contents._task_queues import Chosen, check_job_order
+from millpond.admin.queue_contents._task_queues import check_job_order
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 
 
 class QueueChanges(QueueRedrive):
@@ -110,19 +112,26 @@ class QueueChanges(QueueRedrive):
             InvalidRequest: Some messages need `reorder_keys`, or are jobs of tasks with the same `order`
                 value. Nothing was redriven.
         """
-        timeout = in_seconds(timeout)
-        wanted = self._make_filter(
-            group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
+        deadline = self._connection.deadline(in_seconds(timeout))
+        selection = checked_selection(["dead"], reason=reason, keys=keys, limit=limit)
+        select = partial(
+            self._selections,
+            topic,
+            group,
+            selection,
+            deadline,
+            since=since,
+            message_id=id,
+            before=before,
+            access="view" if dry_run else "change",
         )
-        selected = await self._selections(topic, ("dead",), wanted._replace(before=before))
+        if limit != 1 and not dry_run:
+            await check_job_order(self._open_table, topic, group, "redrive", self._records_of(group, select))
         if dry_run:
-            return await self._count(selected, wanted)
-        if limit != 1:
-            chosen = Chosen("dead", since, reason, wanted.keys, id, before)
-            await check_job_order(self._job_reader, topic, group, "redrive", chosen)
-        found = await self._find_messages(selected, ("dead",), wanted)
+            return await self._count(group, await select(), limit, deadline)
+        found = await self._find_messages(group, await select(), limit, deadline)
         seen = (calls.Seen(each.key, each.listed.offset, each.listed.leader_epoch) for each in found)
-        return await self._redrive(group, seen, wanted.deadline, reorders_keys=reorder_keys)
+        return await self._redrive(group, seen, deadline, reorders_keys=reorder_keys)
 
     async def purge(
         self,
@@ -169,35 +178,47 @@ class QueueChanges(QueueRedrive):
             InvalidRequest: The messages include a job of a task that later jobs with its `order` value wait
                 for.
         """
-        timeout = in_seconds(timeout)
-        wanted = self._make_filter(
-            group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
+        deadline = self._connection.deadline(in_seconds(timeout))
+        states = STATES[:-1] if state is None else (state,)
+        selection = checked_selection(states, reason=reason, keys=keys, limit=limit)
+        select = partial(
+            self._selections,
+            topic,
+            group,
+            selection,
+            deadline,
+            since=since,
+            message_id=id,
+            before=before,
+            access="view" if dry_run else "change",
         )
-        wanted = wanted._replace(before=before)
-        if not dry_run:
-            chosen = Chosen(state, since, reason, wanted.keys, id, before)
-            await check_job_order(self._job_reader, topic, group, "purge", chosen)
-        if state is None and (reason, keys, id, limit) == (None, None, None, None):
-            return await self._purge_all(topic, wanted, dry_run=dry_run)
-        states = STATES[:-1] if state is None else (_checked_state(state),)
-        selected = await self._selections(topic, states, wanted)
+        if state != "dead" and not dry_run:
+            await check_job_order(self._open_table, topic, group, "purge", self._records_of(group, select))
+        selected = await select()
+        if (state, reason, keys, id, limit) == (None, None, None, None, None):
+            return await self._purge_all(topic, group, selected, deadline, dry_run=dry_run)
         if dry_run:
-            return await self._count(selected, wanted)
+            return await self._count(group, selected, limit, deadline)
         if limit is not None:
-            selected = _shares_of(selected, await self._find_messages(selected, states, wanted))
-        return await change_selected(self._connection, group, selected, "purge", wanted.deadline)
+            selected = _shares_of(selected, await self._find_messages(group, selected, limit, deadline))
+        return await change_selected(self._connection, group, selected, "purge", deadline)
 
-    async def _purge_all(self, topic: str, wanted: _MessageFilter, *, dry_run: bool) -> int:
+    async def _purge_all(
+        self,
+        topic: str,
+        group: str,
+        selected: Mapping[TopicPartition, Selection],
+        deadline: Deadline,
+        *,
+        dry_run: bool,
+    ) -> int:
         """Purge whole offset ranges without listing their messages, of which there may be millions."""
-        group = wanted.group
-        deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
-        selected = await self._selections(topic, STATES[:-1], wanted)
-        spans = {key: (it.start, it.end) for key, it in selected.items() if not it.own_letters}
+        spans = {key: (it.start, it.end) for key, it in selected.items() if not it.dead_letters_of}
         if queue.settings.filter:
             await calls.wait_for_filter(self._connection, group, list(spans), deadline)
         # Redriven dead letters are selected one by one, since all groups share the dead-letter topic.
-        redriven = {key: it for key, it in selected.items() if it.own_letters}
+        redriven = {key: it for key, it in selected.items() if it.dead_letters_of}
         if not dry_run:
             count = await change_selected(self._connection, group, redriven, "purge", deadline)
             ranges = {key: [span] for key, span in spans.items()}
@@ -207,11 +228,13 @@ class QueueChanges(QueueRedrive):
             calls.describe(self._connection, group, {key: end for key, (_, end) in spans.items()}, deadline),
         )
         count = sum(map(_unsettled_count, whole.values())) - sum(map(_unsettled_count, before.values()))
-        return count + await self._count(redriven, wanted)
+        return count + await self._count(group, redriven, None, deadline)
 
-    async def _count(self, selected: Mapping[TopicPartition, Selection], wanted: _MessageFilter) -> int:
-        counted = await count_selected(self._connection, wanted.group, selected, wanted.deadline)
-        return min(counted.by_state.total(), wanted.limit or OFFSET_MAX)
+    async def _count(
+        self, group: str, selected: Mapping[TopicPartition, Selection], limit: int | None, deadline: Deadline
+    ) -> int:
+        counted = await count_selected(self._connection, group, selected, deadline)
+        return min(counted.by_state.total(), limit or OFFSET_MAX)
 
 
 def _shares_of(

@@ -14,7 +14,7 @@ from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.admin.selections import Selection, count_selected, list_selected
+from millpond._transport.admin.selections import count_selected, list_selected
 from millpond._transport.admin.work import Wait
 from millpond.admin.queue_contents._search import (
     STATES,
@@ -22,7 +22,7 @@ from millpond.admin.queue_contents._search import (
     QueueSearch,
     State,
     _FoundMessage,
-    _MessageFilter,
+    checked_selection,
 )
 from millpond.admin.queues import Order
 from millpond.wire.as_dict import AsDict
@@ -31,6 +31,7 @@ from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import Forbidden
 from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 
 BLOCKED_MAX: Final = 10
 """The most blocked keys that a description names."""
@@ -166,10 +167,8 @@ class QueueDescribing(QueueSearch):
             UnknownGroup: The topic has no queue for this group.
         """
         suffix = None if priority is None else companion("", priority)
-        wanted = self._make_filter(
-            group, None, None, None, keys=keys, limit=None, timeout=in_seconds(timeout)
-        )
-        deadline = wanted.deadline
+        selection = checked_selection(STATES, keys=keys)
+        deadline = self._connection.deadline(in_seconds(timeout))
         queue = await self._require_queue(topic, group, deadline)
         roots = await self._root_topics(topic, group, deadline, "describe")
         known = self._connection.view.topics
@@ -205,9 +204,11 @@ class QueueDescribing(QueueSearch):
         )
         reasons = reasons if counts["waiting"] or counts["dead"] > 0 else Counter()
         selected: dict[TopicPartition, Selection] = {}
-        if wanted.keys is not None:
+        if keys is not None:
             selected = {
-                k: it for k, it in (await self._selections(topic, STATES, wanted)).items() if k in found
+                k: it
+                for k, it in (await self._selections(topic, group, selection, deadline)).items()
+                if k in found
             }
             by_state, reasons, oldest = await count_selected(self._connection, group, selected, deadline)
             for state in STATES:
@@ -217,17 +218,19 @@ class QueueDescribing(QueueSearch):
         asked = {queue.settings.order, *(member.order for member in members)}
         order = next((each for each in reversed([*_ORDERS.values()]) if each in asked), None)
         blocked: list[BlockedKey] = []
-        if wanted.keys is not None and order is not None and oldest:
+        if keys is not None and order is not None and oldest:
             blocking = {key: selected[key]._replace(states=_MAY_BLOCK, only_blocking=True) for key in oldest}
-            blocked = await self._find_blocked_keys(blocking, wanted)
+            blocked = await self._find_blocked_keys(group, blocking, deadline)
             counts["blocked_keys"] = len(blocked)
         elif counts["blocked_keys"]:
             first = Selection(_MAY_BLOCK, only_blocking=True, limit=BLOCKED_MAX)
             blocking = {
-                k: first._replace(own_letters=k.topic in dead) for k, it in found.items() if it.blocked_keys
+                k: first._replace(dead_letters_of=group if k.topic in dead else "")
+                for k, it in found.items()
+                if it.blocked_keys
             }
             with suppress(Forbidden):  # counting needs no permission to read
-                blocked = await self._find_blocked_keys(blocking, wanted)
+                blocked = await self._find_blocked_keys(group, blocking, deadline)
         return QueueDescription(
             topic=topic,
             group=group,
@@ -275,22 +278,22 @@ class QueueDescribing(QueueSearch):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
         """
-        wanted = self._make_filter(group, None, None, None, limit=limit, timeout=in_seconds(timeout))
-        wanted = wanted._replace(after=after or {}, only_blocking=True)
-        selected = await self._selections(topic, _MAY_BLOCK, wanted)
-        found = await calls.describe(self._connection, group, dict.fromkeys(selected, 0), wanted.deadline)
+        deadline = self._connection.deadline(in_seconds(timeout))
+        selection = checked_selection(_MAY_BLOCK, limit=limit)._replace(only_blocking=True)
+        selected = await self._selections(topic, group, selection, deadline, after=after)
+        found = await calls.describe(self._connection, group, dict.fromkeys(selected, 0), deadline)
         ordered = {key: it for key, it in selected.items() if found[key].ordered}
-        return (await self._find_blocked_keys(ordered, wanted))[:limit]
+        return (await self._find_blocked_keys(group, ordered, deadline))[:limit]
 
     async def _find_blocked_keys(
-        self, blocking: Mapping[TopicPartition, Selection], wanted: _MessageFilter
+        self, group: str, blocking: Mapping[TopicPartition, Selection], deadline: Deadline
     ) -> list[BlockedKey]:
         """Merge the partitions' blocked keys by age. Each partition's stay in the order of their offsets."""
         by_partition = []
-        pages = await list_selected(self._connection, wanted.group, blocking, wanted.deadline)
+        pages = await list_selected(self._connection, group, blocking, deadline)
         for key, page in pages.items():
-            found = (_FoundMessage(key, "waiting", it, blocking[key].own_letters) for it in page)
-            messages = await self._read_messages(found, wanted.deadline)
+            found = (_FoundMessage(key, "waiting", it, bool(blocking[key].dead_letters_of)) for it in page)
+            messages = await self._read_messages(found, deadline)
             by_partition.append(sorted(map(_blocked_by, messages), key=lambda it: it.offset))
         return list(heapq.merge(*by_partition, key=lambda it: it.timestamp))
 

@@ -6,9 +6,9 @@ a redrive would join their FIFO in whichever order workers get them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Literal
 
 from millpond._core.admin.found_records import Stored
 from millpond._jobs.call import TaskCall, decode_call, encode
@@ -17,34 +17,31 @@ from millpond._jobs.owner.commands import Counted, CountJobs, Flush, decode_answ
 from millpond._jobs.owner.ordering import decode_fifo
 from millpond._jobs.selection import Selection
 from millpond._jobs.status import decode_status
-from millpond.admin.queue_contents._task_queues import Chosen, JobReader
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownTopic
 from millpond.wire.jobs import FIFO, JOB
-from millpond.wire.records.record import TopicPartition
 
 if TYPE_CHECKING:
-    from millpond.admin.queue_contents._search import QueueMessage
     from millpond.lazy_table import LazyTable
-
-SCAN_EACH: Final = 1000
-"""How many messages of each partition are held at a time."""
 
 
 async def check(
-    reader: JobReader, topic: str, action: Literal["purge", "redrive"], chosen: Chosen | list[Stored]
+    open_table: Callable[[str], LazyTable[bytes, bytes]],
+    topic: str,
+    action: Literal["purge", "redrive"],
+    records: AsyncIterator[list[Stored]] | list[Stored],
 ) -> None:
     """Raise InvalidRequest if changing these messages of an app's queue would break an order."""
     prefix, _, _ = topic.rpartition(".queue-")
-    state = reader.table(f"{prefix}.state")
+    state = open_table(f"{prefix}.state")
     app = prefix.partition("tasks.")[2]
     orders: set[str] = set()
     # A caller may change messages that it cannot read, and an app without ordered jobs may have no state.
     with suppress(Forbidden, UnknownTopic):
-        if action == "purge" and isinstance(chosen, Chosen):
+        if action == "purge" and not isinstance(records, list):
             await _flush_messages(state)
             if not await _may_have_waiting_jobs(state):
                 return
-        async for call in _ordered_calls(reader, topic, chosen):
+        async for call in _ordered_calls(records):
             if action == "purge" and await _may_have_jobs_behind(state, call):
                 raise InvalidRequest(
                     reason=f"a purge would drop job {call.id}, and start the later jobs with its order value;"
@@ -89,34 +86,15 @@ async def _may_have_jobs_behind(state: LazyTable[bytes, bytes], call: TaskCall) 
     return entry is not None and (fifo := decode_fifo(entry.value)).first != fifo.last
 
 
-async def _ordered_calls(
-    reader: JobReader, topic: str, chosen: Chosen | list[Stored]
-) -> AsyncIterator[TaskCall]:
-    """Yield the calls of the chosen jobs that have an order."""
-    if isinstance(chosen, list):
-        for call in _ordered_in(chosen):
+async def _ordered_calls(records: AsyncIterator[list[Stored]] | list[Stored]) -> AsyncIterator[TaskCall]:
+    """Yield the calls of the jobs that have an order."""
+    if isinstance(records, list):
+        for call in _ordered_in(records):
             yield call
         return
-
-    def is_chosen(message: QueueMessage) -> bool:
-        record = message.record
-        partition = TopicPartition(record.topic, record.partition)
-        if chosen.before is not None and record.offset >= chosen.before.get(partition, 0):
-            return False
-        has_key = chosen.keys is None or record.key in chosen.keys
-        return has_key and chosen.id in (None, message.id) and (chosen.reason or "") in message.reason
-
-    # In the order in which messages move, so that a busy worker hides few of them.
-    for state in ("waiting", "ready", "leased") if chosen.state is None else (chosen.state,):
-        cursor = None
-        while True:
-            page = await reader.scan_queue(
-                topic, topic, state=state, since=chosen.since, id=chosen.id, after=cursor, each=SCAN_EACH
-            )
-            for call in _ordered_in(message.record for message in page.items if is_chosen(message)):
-                yield call
-            if (cursor := page.rest(len(page.items))) is None:
-                break
+    async for page in records:
+        for call in _ordered_in(page):
+            yield call
 
 
 def _ordered_in(records: Iterable[Stored]) -> list[TaskCall]:

@@ -20,6 +20,7 @@ from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import ranges_of
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.selections import Selection
 
 LETTERS: Final = 1000
 """How many dead letters are read at a time, together with their messages."""
@@ -86,7 +87,7 @@ class QueueRedrive(QueueSearch):
         self, group: str, key: TopicPartition, letters: Sequence[calls.Seen], deadline: Deadline
     ) -> list[calls.Seen]:
         offsets = {letter.offset: letter for letter in letters}
-        span = selections.Selection(["dead"], min(offsets), max(offsets) + 1, own_letters=True)
+        span = Selection(["dead"], min(offsets), max(offsets) + 1, dead_letters_of=group)
         listed = await selections.list_selected(self._connection, group, {key: span}, deadline)
         return [offsets[it.offset] for it in listed[key] if it.offset in offsets]
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import zip_longest
-from types import MappingProxyType
+from itertools import product, zip_longest
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.admin.found_records import with_epoch
@@ -17,7 +16,7 @@ from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.queue_access import Access
-from millpond._transport.admin.selections import Selection, list_selected
+from millpond._transport.admin.selections import list_selected
 from millpond._transport.admin.work import Listed, Wait
 from millpond.admin.queue_contents._topics import QueueTopics
 from millpond.consumer import Consumer, Isolation
@@ -26,6 +25,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import Record, TopicPartition
+from millpond.wire.selections import Selection
 from millpond.wire.timestamps import milliseconds
 
 State = Literal["ready", "leased", "waiting", "dead"]
@@ -34,6 +34,8 @@ STATES: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
 SEEK_AFTER: Final = 2_000
 """To skip more records than this, the reader seeks; otherwise it reads through them."""
 BUFFER_BYTES: Final = 4 << 20
+PAGE_RECORDS: Final = 1000
+"""How many records a walk through a whole selection holds at a time."""
 
 Stored = Record[bytes | None, bytes | None]
 """A record whose key and value are not deserialized."""
@@ -58,26 +60,6 @@ class QueueMessage:
     """The stored record. For a dead letter, it comes from the dead-letter topic."""
     waits_for: Wait | None = None
     """What the message waits for: as `BlockedKey.waits_for`, or `"key"` for an earlier message of its key."""
-
-
-class _MessageFilter(NamedTuple):
-    """The criteria of a search for messages, and its deadline."""
-
-    group: str
-    since_ms: int | None
-    reason: str | None
-    id: str | None
-    limit: int | None
-    deadline: Deadline
-    after: Mapping[TopicPartition, int] = MappingProxyType({})
-    """The offset at which the search starts in each partition."""
-    access: Access = "view"
-    """Rate topics are included only if the caller has this access to them."""
-    keys: frozenset[bytes] | None = None
-    before: Mapping[TopicPartition, int] | None = None
-    """The offset at which the search ends in each partition. Other partitions are left out."""
-    only_blocking: bool = False
-    only_failed: bool = False
 
 
 class _FoundMessage(NamedTuple):
@@ -125,12 +107,12 @@ class QueueSearch(QueueTopics):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
         """
-        timeout = in_seconds(timeout)
-        wanted = self._make_filter(group, since, reason, None, keys=keys, limit=limit, timeout=timeout)
-        wanted = wanted._replace(after=after or {})
-        states = (_checked_state(state),)
-        found = await self._find_messages(await self._selections(topic, states, wanted), states, wanted)
-        return await self._read_messages(found, wanted.deadline)
+        deadline = self._connection.deadline(in_seconds(timeout))
+        selection = checked_selection([state], reason=reason, keys=keys, limit=limit)
+        selected = await self._selections(topic, group, selection, deadline, since=since, after=after)
+        return await self._read_messages(
+            await self._find_messages(group, selected, limit, deadline), deadline
+        )
 
     async def find_message(
         self, topic: str, group: str, *, key: bytes, timeout: Duration | None = None
@@ -161,97 +143,93 @@ class QueueSearch(QueueTopics):
         topic, group = await self._queue_with_key(topic, group, checked_key(key), deadline)
         return await single_messages.find(self._connection, topic, group, checked_key(key), deadline)
 
-    def _make_filter(
-        self,
-        group: str,
-        since: int | datetime | None,
-        reason: str | None,
-        message_id: str | None,
-        *,
-        keys: Iterable[bytes] | None = None,
-        limit: int | None,
-        timeout: float | None,
-        changes: bool = False,
-    ) -> _MessageFilter:
-        if message_id is not None and place_of(message_id) is None:
-            raise InvalidConfig(
-                key="id", reason=f"{message_id!r} is not the id of a message, such as emails-0-17"
-            )
-        if limit is not None and limit < 1:
-            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
-        since_ms = None if since is None else milliseconds(since, "since")
-        deadline = self._connection.deadline(timeout)
-        access: Access = "change" if changes else "view"
-        return _MessageFilter(
-            group, since_ms, reason, message_id, limit, deadline, access=access, keys=checked_keys(keys)
-        )
-
     async def _start_offsets(
-        self, keys: Sequence[TopicPartition], wanted: _MessageFilter
+        self, keys: Sequence[TopicPartition], since: int | datetime | None, deadline: Deadline
     ) -> dict[TopicPartition, int]:
-        """Return the first offset in each partition that satisfies `since_ms` and `after`."""
-        starts = {key: wanted.after.get(key, 0) for key in keys}
-        if wanted.since_ms is None:
-            return starts
-        known = self._connection.view.topics
-        questions = [OffsetQuestion(known[key.topic], key.partition, wanted.since_ms) for key in keys]
-        answers = await list_offsets(self._connection, questions, wanted.deadline)
-        return {key: max(answer.of_time, starts[key]) for key, answer in answers.items()}
+        """Return each partition's first offset from this time on."""
+        if since is None:
+            return dict.fromkeys(keys, 0)
+        known, since_ms = self._connection.view.topics, milliseconds(since, "since")
+        questions = [OffsetQuestion(known[key.topic], key.partition, since_ms) for key in keys]
+        answers = await list_offsets(self._connection, questions, deadline)
+        return {key: answer.of_time for key, answer in answers.items()}
 
     async def _selections(
-        self, topic: str, states: Sequence[State], wanted: _MessageFilter
+        self,
+        topic: str,
+        group: str,
+        selection: Selection,
+        deadline: Deadline,
+        *,
+        since: int | datetime | None = None,
+        message_id: str | None = None,
+        after: Mapping[TopicPartition, int] | None = None,
+        before: Mapping[TopicPartition, int] | None = None,
+        access: Access = "view",
     ) -> dict[TopicPartition, Selection]:
-        """Return what to ask of each partition. All are asked for a key, since a producer may choose any."""
-        await self._require_queue(topic, wanted.group, wanted.deadline)
-        names = await self._tiers_of(topic, wanted.group, wanted.deadline, wanted.access)
-        if "dead" in states:
-            await calls.wait_for_letters(
-                self._connection, wanted.group, self._partitions_of(names), wanted.deadline
-            )
-        of_letters = Selection(
-            states,
-            keys=wanted.keys or (),
-            reason=wanted.reason or "",
-            only_blocking=wanted.only_blocking,
-            only_failed=wanted.only_failed,
-            own_letters=True,
-            limit=wanted.limit,
-        )
-        of_messages = of_letters._replace(states=[it for it in states if it != "dead"], own_letters=False)
+        """Narrow a selection to each partition of a queue. A key is sought in all, since a producer may
+        choose any.
+
+        `after` and `before` are the offsets at which partitions start and end. Partitions that `before` does
+        not name are left out. Rate topics are included only if the caller has `access` to them.
+        """
+        place = checked_place(message_id)
+        await self._require_queue(topic, group, deadline)
+        names = await self._tiers_of(topic, group, deadline, access)
+        if "dead" in selection.states:
+            await calls.wait_for_letters(self._connection, group, self._partitions_of(names), deadline)
+        of_dead = selection._replace(dead_letters_of=group)
+        of_messages = selection._replace(states=[it for it in selection.states if it != "dead"])
         partitions = self._partitions_of(names) if of_messages.states else []
-        if (place := place_of(wanted.id or "")) is not None:
+        if place is not None:
             key, offset = place
             names = [name for name in names if name == key.topic]
             partitions = [it for it in partitions if it == key]
             of_messages = of_messages._replace(start=offset, end=offset + 1)
-            of_letters = of_letters._replace(origin=(key.partition, offset))
+            of_dead = of_dead._replace(origin=(key.partition, offset))
         # The dead-letter topics are always searched: a redriven dead letter can be in any state.
-        letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
-        whole = dict.fromkeys(partitions, of_messages) | dict.fromkeys(letters, of_letters)
-        ends = dict.fromkeys(whole, OFFSET_MAX) if wanted.before is None else wanted.before
-        searched = [key for key in whole if key in ends and wanted.keys != frozenset()]
+        dead = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
+        whole = dict.fromkeys(partitions, of_messages) | dict.fromkeys(dead, of_dead)
+        ends = dict.fromkeys(whole, OFFSET_MAX) if before is None else before
+        starts = await self._start_offsets([key for key in whole if key in ends], since, deadline)
         return {
-            key: whole[key]._replace(start=max(start, whole[key].start), end=min(ends[key], whole[key].end))
-            for key, start in (await self._start_offsets(searched, wanted)).items()
+            key: whole[key]._replace(
+                start=max(start, whole[key].start, (after or {}).get(key, 0)),
+                end=min(ends[key], whole[key].end),
+            )
+            for key, start in starts.items()
         }
 
     async def _find_messages(
-        self, selected: Mapping[TopicPartition, Selection], states: Sequence[State], wanted: _MessageFilter
+        self, group: str, selected: Mapping[TopicPartition, Selection], limit: int | None, deadline: Deadline
     ) -> list[_FoundMessage]:
         """List the selected messages. The result takes one message from each partition in turn, so that the
         partitions share the limit.
         """
         found = {key: dict[int, _FoundMessage]() for key in selected}
-        for state in states:
+        for state in STATES:
             asked = {key: it._replace(states=[state]) for key, it in selected.items() if state in it.states}
-            pages = await list_selected(self._connection, wanted.group, asked, wanted.deadline)
-            for key, page in pages.items():
-                found[key] |= {
-                    listed.offset: _FoundMessage(key, state, listed, asked[key].own_letters)
-                    for listed in page
-                }
+            for key, page in (await list_selected(self._connection, group, asked, deadline)).items():
+                is_letter = bool(asked[key].dead_letters_of)
+                found[key] |= {it.offset: _FoundMessage(key, state, it, is_letter) for it in page}
         in_order = ([by_offset[at] for at in sorted(by_offset)] for by_offset in found.values())
-        return [each for turn in zip_longest(*in_order) for each in turn if each is not None][: wanted.limit]
+        return [each for turn in zip_longest(*in_order) for each in turn if each is not None][:limit]
+
+    async def _records_of(
+        self, group: str, select: Callable[[], Awaitable[Mapping[TopicPartition, Selection]]]
+    ) -> AsyncIterator[list[Stored]]:
+        """Yield all selected records, whatever the limit, in pages that each have their own deadline."""
+        selected = await select()
+        # In the order in which messages move, so that a busy worker hides few of them.
+        for state, key in product(("waiting", "ready", "leased", "dead"), selected):
+            rest = selected[key]._replace(states=[state], limit=PAGE_RECORDS)
+            while state in selected[key].states:
+                deadline = self._connection.deadline(None)
+                page = (await list_selected(self._connection, group, {key: rest}, deadline))[key]
+                yield await self._read_records(key, [it.offset for it in page], deadline)
+                if len(page) < PAGE_RECORDS:
+                    break
+                rest = rest._replace(start=page[-1].offset + 1)
 
     async def _read_messages(self, found: Iterable[_FoundMessage], deadline: Deadline) -> list[QueueMessage]:
         """Return these messages with their records, sorted by timestamp."""
@@ -321,7 +299,27 @@ def queue_message(state: State, listed: Listed, is_letter: bool, record: Stored,
     )
 
 
-def _checked_state(state: State) -> State:
-    if state not in STATES:
-        raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
-    return state
+def checked_selection(
+    states: Sequence[State],
+    *,
+    reason: str | None = None,
+    keys: Iterable[bytes] | None = None,
+    limit: int | None = None,
+) -> Selection:
+    """Return the selection that a caller's arguments describe. Raises InvalidConfig and TypeError."""
+    for state in states:
+        if state not in STATES:
+            raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
+    if limit is not None and limit < 1:
+        raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
+    return Selection(states, keys=checked_keys(keys), reason=reason or "", limit=limit)
+
+
+def checked_place(message_id: str | None) -> tuple[TopicPartition, int] | None:
+    """Return the partition and offset that a message ID names. Raises InvalidConfig."""
+    place = place_of(message_id or "")
+    if message_id is not None and place is None:
+        raise InvalidConfig(
+            key="id", reason=f"{message_id!r} is not the id of a message, such as emails-0-17"
+        )
+    return place

@@ -9,7 +9,8 @@ A task queue also includes its rate topics, with their own tiers and dead letter
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
 
 from millpond._core.backoff import Deadline
 from millpond._core.queue_topics import tiers
@@ -17,7 +18,6 @@ from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.queue_access import Access, is_permitted
-from millpond.admin.queue_contents._task_queues import JobReader
 from millpond.admin.queues import QueueAdmin, QueueListing
 from millpond.wire.errors import UnknownGroup
 from millpond.wire.jobs import is_queue_of_app
@@ -25,12 +25,15 @@ from millpond.wire.names import check_group_name
 from millpond.wire.rate_topics import rate_topics_of
 from millpond.wire.records.record import TopicPartition
 
+if TYPE_CHECKING:
+    from millpond.lazy_table import LazyTable
+
 
 class QueueTopics(QueueAdmin):
     """Finds a queue and its topics, for the methods that work on its messages."""
 
     _includes_rate_topics = True
-    _job_reader: JobReader | None = None
+    _open_table: Callable[[str], LazyTable[bytes, bytes]] | None = None
 
     async def _require_queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
         check_group_name(group)

@@ -400,7 +400,7 @@ class ClusterPort(RealPort):
                 scheduled, ends = await scheduling.scan_recent(self._connection, topic, cursor, since_ms)
                 return [(Found(place, each.value), each.delayed_at_ms) for each in scheduled], ends or None
             admin = self._lane_admin.newest_first()
-            if cursor and since_ms and (cursor := await admin.narrowed(cursor, topic, since_ms)) is None:
+            if cursor and since_ms and (cursor := await admin.narrowed(cursor, since_ms)) is None:
                 return [], None
             step = await admin.scan_queue(topic, topic, state=place, after=cursor, each=PAGE_MESSAGES)
             return [(found_of(it), it.record.timestamp) for it in step.items], step.rest(len(step.items))
