@@ -118,8 +118,8 @@ class Preparing:
                 await self._purge(queue, dead)
                 await self._count_reasons(queue, Selection([State.DEAD], dead_letters_of=group), reasons)
             await self._purge(queue, dead._replace(states=_UNSETTLED))
-            # A message that is dead already gets its letter, which must be there before the letters are
-            # erased.
+            # A message that is dead already gets its dead letter, which must be there before the dead letters
+            # are erased.
             while not has_letters and await self._has_any(queue, dead):  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(POLL_SECONDS)
         return Prepared(end, [reason for reason, _ in reasons.most_common(REASONS_MAX)], is_held_up)

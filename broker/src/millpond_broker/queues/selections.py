@@ -231,7 +231,7 @@ class _Search:
         known_end = 0
         if table.has_letters and State.SETTLED not in self.selection.states:
             known_end = table.records.known_end
-            # A message whose dead letter is being written has left its key's line.
+            # A message whose dead letter is being written has left its key's window.
             dying = table.letters.offsets() if State.DEAD in self.selection.states else []
             known = chain(dying, *(table.records.offsets_of(order_key(key)) for key in keys))
         offsets = [at for at in known if start <= at < min(end, known_end)]

@@ -26,7 +26,7 @@ waiting, admitted or leased is *doubtful*, since a worker may hold it (rule Q3).
       |   | WAITING (waiting)                      |------------------># DEFERRED (deferred) #
       |   |                                        |<------------------#                     #
       |   | or in a fair queue, until the turn of  |       woken       #######################
-      |   | its key, ADMITTED (placement)          |                     | woken   ^ its line
+      |   | its key, ADMITTED (placement)          |                     | woken   ^ its wait list
       |   |                                        |                     v         | is long
       |   |                                        |    gets a slot    #######################
       |   |                                        |<------------------# PARKED (slots)      #

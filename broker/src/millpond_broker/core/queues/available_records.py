@@ -153,7 +153,7 @@ class AvailableRecords:
         """Whether any record may be leased. A strict order cannot go past a paused key (rule Q25)."""
         if self._settings.is_paused or self._chooser.is_pending or self._suspensions:
             return False
-        return not self._settings.paused_keys or self._placement.has_lines
+        return not self._settings.paused_keys or self._placement.has_windows
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -251,13 +251,13 @@ class AvailableRecords:
     def count_of(self, key: int) -> int:
         """Count the records that `offsets_of` would return, without those whose outcome is being stored."""
         is_unstored = self._changes.is_unstored
-        line = self._placement.line_of(key)
-        settling = sum(1 for _ in takewhile(is_unstored, line)) if self._changes.settling else 0
-        return len(line) - settling + self._progress.deferred.count_of(key)
+        window = self._placement.window_of(key)
+        settling = sum(1 for _ in takewhile(is_unstored, window)) if self._changes.settling else 0
+        return len(window) - settling + self._progress.deferred.count_of(key)
 
     def offsets_of(self, key: int) -> list[int]:
         """Return the open and the deferred records that an order has placed under an `order_key`."""
-        return [*self._placement.line_of(key), *self._progress.deferred.offsets_of(key)]
+        return [*self._placement.window_of(key), *self._progress.deferred.offsets_of(key)]
 
     # --- what is next -----------------------------------------------------------------------------------
 

@@ -71,7 +71,7 @@ def _rate_of(table: LeaseTable) -> float:
 def _limited_keys(table: LeaseTable, now_ms: int) -> tuple[dict[int, LimitedKey], int]:
     """Return the limited keys with the lowest hashes, and the hash below which none is left out."""
     progress = table.progress
-    parked = {key & ~KIND: line for key, line in table.parked.lines()}
+    parked = {key & ~KIND: it for key, it in table.parked.wait_lists()}
     taken = {key & ~KIND: count for key, count in progress.taken.items() if count}
     deferred_keys: Sequence[int] = ()
     if progress.deferred.count:

@@ -5,7 +5,7 @@ slot is part of a record's `Redelivery`, and is free once that is replaced or th
 
 `Parked` is the leader's side, and is part of the lease table. `SlotWaitList` is the coordinator's side, and
 is part of `machine.py`. A limit may have a rate, and each of its slots then takes a token too (rule Q20).
-The parked records of one key are called its *line*.
+The parked records of one key are called its *wait list*.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ hand-over to another partition leaves the slot idle for up to ASK_SECONDS.
 FORGOTTEN_MS: Final = 10_000
 """A partition that has not claimed for this long loses its place on the wait list."""
 LONG_MS: Final = 3000
-"""A line that waits longer than this for a token is deferred. Deferred lines are woken a little before they
-are due, and this is well above that lead.
+"""A wait list that waits longer than this for a token is deferred. Deferred wait lists are woken a little
+before they are due, and this is well above that lead.
 """
 UNUSED_SECONDS: Final = 0.3
 """If a record with a token is not leased for this long, the coordinator is told that no worker takes it."""
@@ -61,7 +61,7 @@ class Parked:
         self._limits: dict[int, Limit] = {}
         """The limit of each parked record, by offset."""
         self._offsets: dict[int, list[int]] = {}
-        """The line of each key: the sorted offsets of its parked records."""
+        """The wait list of each key: the sorted offsets of its parked records."""
         self._asking: OrderedDict[int, None] = OrderedDict()
         """The keys for which the next steps claim slots, in the order of their turns."""
         self._refused: dict[int, None] = {}
@@ -71,7 +71,7 @@ class Parked:
         self._pause_ends: list[tuple[float, int]] = []
         """A heap of (time, key) for the ends of the pauses. It may have entries of pauses that are over."""
         self._to_defer: dict[int, int] = {}
-        """The paused keys whose lines are to be deferred, each with the time of its next token (ms since
+        """The paused keys whose wait lists are to be deferred, each with the time of its next token (ms since
         1970).
         """
         self._unused: dict[int, tuple[int, float]] = {}
@@ -81,7 +81,7 @@ class Parked:
         self._refunds: dict[int, int] = {}
         """The key of each record whose token is to be refunded, by offset, until the coordinator knows."""
         self.resumed: Final[dict[int, None]] = {}
-        """The keys that have got a token back, until their deferred lines are woken."""
+        """The keys that have got a token back, until their deferred wait lists are woken."""
         self._freed = changes.progress.freed = dict[int, None]()
         """The keys that have lost a slot since the last `tick`. The progress adds them."""
         self._shortened: dict[int, None] = {}
@@ -102,7 +102,7 @@ class Parked:
         """Count the records that wait for this key."""
         return len(self._offsets.get(key, ()))
 
-    def lines(self) -> Iterator[tuple[int, tuple[Limit, int]]]:
+    def wait_lists(self) -> Iterator[tuple[int, tuple[Limit, int]]]:
         """Yield each key, with the limit of its first record and the number of its records."""
         for key, offsets in self._offsets.items():
             yield key, (self._limits[offsets[0]], len(offsets))
@@ -123,21 +123,21 @@ class Parked:
         return min(times, default=None)
 
     def take_to_defer(self) -> list[tuple[int, list[int], int]]:
-        """Remove the lines that wait long for a token. Return each one's key, records and due time."""
+        """Remove the wait lists that wait long for a token. Return each one's key, records and due time."""
         if not self._to_defer:
             return []
-        lines = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._to_defer.items()]
-        for _, offsets, _ in lines:
+        lists = [(key, self._offsets.pop(key, []), due_ms) for key, due_ms in self._to_defer.items()]
+        for _, offsets, _ in lists:
             for offset in offsets:
                 del self._limits[offset]
         self._to_defer = {}
         self.count = len(self._limits)
-        return lines
+        return lists
 
     def take_shortened(self) -> Iterable[int]:
-        """Return the keys whose lines have lost records since the last call.
+        """Return the keys whose wait lists have lost records since the last call.
 
-        They are noted only while the queue has deferred records, from which such a line may be refilled.
+        They are noted only while the queue has deferred records, from which such a wait list may be refilled.
         """
         keys = self._shortened
         self._shortened = {}
@@ -160,7 +160,7 @@ class Parked:
             self._ask(limit.key)
 
     def _ask(self, key: int) -> None:
-        """Have slots claimed for a key, unless it has no line, waits for a token, or has an unused one."""
+        """Claim slots for a key, unless it has no wait list, waits for a token, or has an unused one."""
         if key not in self._offsets:
             return
         if key not in self._paused and key not in self._unused:
@@ -275,7 +275,7 @@ class Parked:
         return bool(self._asking) and len(self._unused) < UNUSED_MAX
 
     def _first_of(self, key: int, freed: int, count: int) -> list[int]:
-        """Return the first records of a key's line for which a claim could succeed, at most `count`.
+        """Return the first records of a key's wait list for which a claim could succeed, at most `count`.
 
         They must have room beside the slots that this partition has already, of which the step frees `freed`.
         All have the same rate.

@@ -59,7 +59,7 @@ class QueueRedrive(QueueSearch):
                     (in_turn if record.offset in runnable else in_place).append(page[record.offset])
                 for message in runnable.values():
                     messages[TopicPartition(message.topic, message.partition)].append(message.offset)
-        # A letter is discarded only once its message is reopened, so a failure in between loses nothing.
+        # A dead letter is discarded only once its message is reopened, so a failure in between loses nothing.
         # The leader remembers what it has reopened, so a repetition doubles nothing.
         ranges = {key: ranges_of(offsets) for key, offsets in messages.items()}
         await calls.change(connection, group, ranges, deadline, reopen=True, replaces_letters=True)
@@ -94,7 +94,7 @@ class QueueRedrive(QueueSearch):
     async def _runnable_messages(
         self, letters: Sequence[Stored], ttl_ms: float, deadline: Deadline
     ) -> dict[int, Stored]:
-        """Return the messages that can take their keys' turns, by their letters' offsets."""
+        """Return the messages that can take their keys' turns, by their dead letters' offsets."""
         copies = {letter.offset: revived(letter) for letter in letters}
         offsets = defaultdict[TopicPartition, set[int]](set)
         for copy in copies.values():

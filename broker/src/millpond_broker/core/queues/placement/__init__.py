@@ -5,7 +5,7 @@ and replaces it when the queue's order or turns change (`chooser`). The class `P
 interface.
 
     Placement (basic)               keeps all records open; serves until a worker comes
-    `- Deferring (deferring)        defers retries, delays, and long lines of records that wait for a slot
+    `- Deferring (deferring)        defers retries, delays, and long wait lists for a slot
        |- InOrder (in_order)        also defers keys' backlogs (`open_records`), and leases by key (`by_key`)
        `- InTurns (in_turns)        also lets keys take turns
 

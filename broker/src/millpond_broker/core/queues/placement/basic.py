@@ -157,22 +157,22 @@ class Placement:
     # --- for administrators -----------------------------------------------------------------------------
 
     @property
-    def has_lines(self) -> bool:
+    def has_windows(self) -> bool:
         """Whether the placement keeps the open records by their own keys."""
         return False
 
     def pause(self, keys: Mapping[int, bytes]) -> Sequence[int]:
         """Lease no record of these keys, and resume all others. Return the first record that somebody may
-        hold of each key that is newly paused. Only a placement that `has_lines` can do this.
+        hold of each key that is newly paused. Only a placement that `has_windows` can do this.
         """
         return ()
 
     def first_of_unknown_key(self) -> int:
-        """Return the first open record that is not in the `line_of` its key, or OFFSET_MAX."""
+        """Return the first open record that is not in the `window_of` its key, or OFFSET_MAX."""
         progress = self._changes.progress
         return next(progress.passed.missing(progress.head, OFFSET_MAX)).start
 
-    def line_of(self, key: int) -> Sequence[int]:
+    def window_of(self, key: int) -> Sequence[int]:
         """Return the open records of a key."""
         return ()
 

@@ -7,7 +7,7 @@ Deferred records are woken in two ways, by the kind of their key:
 - *By key.* A key's records are woken in the order of their offsets, once the key is *wanted*. A key becomes
   wanted when one of its open records ends, and when a visit finds that one of its records has become due.
 
-The records that wait for a slot of one key are that key's *line*. Lines are woken by key.
+The records that wait for a slot of one key are that key's *wait list*. Wait lists are woken by key.
 
 Nothing more is woken until the last moves are stored, and `place` has taken their records.
 """
@@ -30,7 +30,7 @@ WAITING_MAX: Final = 2000
 
 - From a quarter on, records that are not due soon are deferred.
 - Visits wake records only while at most half as many wait, and fill up to three quarters.
-- Lines are deferred once half as many records are parked.
+- Wait lists are deferred once half as many records are parked.
 """
 SOON_MS: Final = 1500
 """Records that are due within this time are woken together. Later ones may be deferred."""
@@ -43,9 +43,11 @@ VISIT_KEYS: Final = 250
 PAUSE_MS: Final = 2
 """The pause before the next visits, for each visit of a tick."""
 SPARE_PARKED: Final = 8
-"""How many records of a deferred line stay open, besides two for each slot."""
-GRANTS_FOR_LINE: Final = 4
-"""While too many keys await their claims, one line is woken for this many grants, so that no line starves."""
+"""How many records of a deferred wait list stay open, besides two for each slot."""
+GRANTS_PER_WAKE: Final = 4
+"""While too many keys await their claims, one wait list is woken for this many grants, so that no wait list
+starves.
+"""
 UNREAD_MAX: Final = 1000
 CATCH_UP_SECONDS: Final = 10.0
 """While over UNREAD_MAX records of a fair queue are unread, any of them may have the next turn, so admitted
@@ -59,7 +61,7 @@ class Deferring(Placement):
     """The placement of a queue without order or turns.
 
     `InOrder` and `InTurns` extend it. Besides members of `Placement`, they replace only the two `_kinds_*`
-    attributes, `_defer_paused_lines`, `_place_woken`, `_want` and `_wake_needed`.
+    attributes, `_defer_paused_wait_lists`, `_place_woken`, `_want` and `_wake_needed`.
     """
 
     _kinds_by_time: tuple[int, ...] = (TIME, ORDER, TURN)
@@ -83,8 +85,8 @@ class Deferring(Placement):
         """The times at which no page is visited."""
         self._soon_ms = SOON_MS
         """How far ahead of their due times records are woken."""
-        self._earned_lines = self._parked.grants // GRANTS_FOR_LINE
-        """How many lines the grants had earned when lines were last woken; see GRANTS_FOR_LINE."""
+        self._earned_wait_lists = self._parked.grants // GRANTS_PER_WAKE
+        """How many wait lists the grants had earned when wait lists were last woken; see GRANTS_PER_WAKE."""
         self._is_late = False
         """Whether a visit is due that the last tick has not made."""
         self._waking_from: dict[int, int] = {}
@@ -147,21 +149,21 @@ class Deferring(Placement):
         return len(self._waiting) >= WAITING_MAX
 
     def _park(self, offset: int, limit: Limit, first_deferred: dict[int, int]) -> None:
-        """Add a record to its line, open or deferred. `first_deferred` caches `_first_deferred` by key."""
+        """Add a record to its wait list, open or deferred. `first_deferred` caches `_first_deferred`."""
         key = key_of_kind(SLOT, limit.key)
         if key not in first_deferred:
             first_deferred[key] = self._first_deferred(key)
         is_behind_deferred = first_deferred[key] < offset
-        is_line_long = self._parked.count >= WAITING_MAX // 2 and self._room_in_line(limit) <= 0
-        if is_behind_deferred or is_line_long:
+        is_list_long = self._parked.count >= WAITING_MAX // 2 and self._room_in_wait_list(limit) <= 0
+        if is_behind_deferred or is_list_long:
             self._defer(Range(offset, offset + 1), key)
             first_deferred[key] = min(first_deferred[key], offset)
             self._want(key)
         else:
             self._parked.add(offset, limit)
 
-    def _room_in_line(self, limit: Limit) -> int:
-        """Return how many more records of a long line may be open."""
+    def _room_in_wait_list(self, limit: Limit) -> int:
+        """Return how many more records of a long wait list may be open."""
         return min(2 * at_once(limit), WAITING_MAX) + SPARE_PARKED - self._parked.count_of(limit.key)
 
     def _defer(self, records: Range, key: int, size_bytes: int = 0, least_ms: int = 0) -> None:
@@ -218,7 +220,7 @@ class Deferring(Placement):
         if key & KIND in self._wanted and key in self._index:
             self._wanted[key & KIND][key] = None
 
-    def _defer_paused_lines(self) -> None:
+    def _defer_paused_wait_lists(self) -> None:
         for key, offsets, token_ms in self._parked.take_to_defer():
             for offset in offsets:
                 # Only the first record gets the time of the next token. The others wait behind it (rule Q20).
@@ -226,7 +228,7 @@ class Deferring(Placement):
                 self._defer(Range(offset, offset + 1), key_of_kind(SLOT, key), 0, least_ms)
 
     def tick(self, now: float, now_ms: int, *, held: int, open_max: int) -> None:
-        self._defer_paused_lines()
+        self._defer_paused_wait_lists()
         for key in self._parked.take_shortened():
             self._want(key_of_kind(SLOT, key))
         if not self._deferred.count:
@@ -243,15 +245,15 @@ class Deferring(Placement):
 
     def _wake_needed(self, now_ms: int, room: int) -> None:
         """Wake what is needed soon. `room`: how many open records may await a lease (rule Q13)."""
-        self._wake_resumed_lines(now_ms)
+        self._wake_resumed_wait_lists(now_ms)
         if len(self._waiting) <= WAITING_MAX // 2:
             self._visit_pages(now_ms, min(room, WAITING_MAX * 3 // 4 - len(self._waiting)))
         else:
             self._visit_pages(now_ms, 0)
-        self._wake_wanted_lines(now_ms)
+        self._wake_wanted_wait_lists(now_ms)
 
-    def _wake_resumed_lines(self, now_ms: int) -> None:
-        """Wake the first record of each line that has got a token back, if it still waits for a later one."""
+    def _wake_resumed_wait_lists(self, now_ms: int) -> None:
+        """Wake the first record of each wait list that got a token back, if it waits for a later one."""
         while self._parked.resumed:
             limit_key, _ = self._parked.resumed.popitem()
             key = key_of_kind(SLOT, limit_key)
@@ -260,18 +262,18 @@ class Deferring(Placement):
                 self._wake([first], now_ms)
             self._want(key)
 
-    def _wake_wanted_lines(self, now_ms: int) -> None:
-        """Top up the open records of the wanted lines."""
+    def _wake_wanted_wait_lists(self, now_ms: int) -> None:
+        """Top up the open records of the wanted wait lists."""
         wanted = self._wanted[SLOT]
         waking_max = len(self._waking) + WAITING_MAX // 2
-        earned_before = self._earned_lines
-        self._earned_lines = self._parked.grants // GRANTS_FOR_LINE
-        lines_max = max(self._earned_lines - earned_before, WAITING_MAX - self._parked.unasked)
-        for key in list(islice(wanted, lines_max)):
+        earned_before = self._earned_wait_lists
+        self._earned_wait_lists = self._parked.grants // GRANTS_PER_WAKE
+        lists_max = max(self._earned_wait_lists - earned_before, WAITING_MAX - self._parked.unasked)
+        for key in list(islice(wanted, lists_max)):
             if len(self._waking) >= waking_max:
                 break
             del wanted[key]
-            self._wake_first(key, lambda row: self._room_in_line(Limit(*row.note.limit)), now_ms)
+            self._wake_first(key, lambda row: self._room_in_wait_list(Limit(*row.note.limit)), now_ms)
 
     def _visit_pages(self, now_ms: int, room: int) -> None:
         """Visit the most overdue pages: wake up to `room` due records, and make the keys of others wanted."""

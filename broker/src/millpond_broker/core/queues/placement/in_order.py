@@ -25,7 +25,7 @@ from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.by_key import ByKey, is_busy
 from millpond_broker.core.queues.placement.deferring import SOON_MS, Deferring
-from millpond_broker.core.queues.placement.open_records import KeyPace, Line, Lines
+from millpond_broker.core.queues.placement.open_records import KeyPace, KeyWindow, KeyWindows
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNORDERED, own_key
 from millpond_broker.core.queues.progress import NEVER_LEASED
 from millpond_broker.core.queues.waiting import among
@@ -59,9 +59,9 @@ class InOrder(Deferring):
         self.source = source
         self.is_fair = is_fair
         self._is_keyless: Final = source == ONE_KEY
-        self._lines: Final = Lines()
+        self._windows: Final = KeyWindows()
         self._pace: Final = KeyPace()
-        self._by_key: Final = ByKey(places, self._lines, self._pace, is_fair=is_fair)
+        self._by_key: Final = ByKey(places, self._windows, self._pace, is_fair=is_fair)
         self._admitted: Final = self._by_key.admitted
         self._unread: Final = unread
         """The open records whose keys are not known."""
@@ -77,17 +77,17 @@ class InOrder(Deferring):
         """Whether the next new record stays in the log until the next tick; see PATIENCE_MS."""
         self._next_round = 0
         """The value of `ByKey.taken` from which on more keys are woken."""
-        self._go_on_ms = 0
+        self._offer_or_defer_ms = 0
         """When to go on with the wanted keys that the last tick has left; 0: no tick is needed for that."""
 
     def share_among(self, partitions: int, handlers: int) -> None:
         self._handlers = handlers
-        self._lines.share_among(partitions)
+        self._windows.share_among(partitions)
 
     # --- paused keys ----------------------------------------------------------------------------------
 
     @property
-    def has_lines(self) -> bool:
+    def has_windows(self) -> bool:
         return not self._is_keyless
 
     def pause(self, keys: Mapping[int, bytes]) -> Sequence[int]:
@@ -99,10 +99,12 @@ class InOrder(Deferring):
             self._want(key)
         for key in [key for key in self._wanted[ORDER] if key in keys]:
             del self._wanted[ORDER][key]
-        lines = [line for key, line in self._lines.by_key.items() if key in keys and key not in before]
-        for line in lines:
-            self._go_on(line)
-        return sorted(line.busy[0] for line in lines if line.busy)
+        windows = [
+            window for key, window in self._windows.by_key.items() if key in keys and key not in before
+        ]
+        for window in windows:
+            self._offer_or_defer(window)
+        return sorted(window.busy[0] for window in windows if window.busy)
 
     def _want(self, key: int) -> None:
         if key not in self._paused:
@@ -133,7 +135,7 @@ class InOrder(Deferring):
         return self._by_key.busy_behind(records)
 
     def key_of(self, offset: int) -> int:
-        known = self._lines.records.get(offset)
+        known = self._windows.records.get(offset)
         return ~offset if known is None else known[0].key
 
     def hold_from(self, stable_end: int) -> None:
@@ -150,14 +152,14 @@ class InOrder(Deferring):
 
     def place(self, offsets: Sequence[int], now: float, now_ms: int) -> None:
         self._by_key.now, self._by_key.now_ms = now, now_ms
-        lines: dict[Line, None] = {}
+        windows: dict[KeyWindow, None] = {}
         for offset in offsets:
             was_woken = self._waking.pop(offset, None) is not None
-            known = self._lines.records.get(offset)
+            known = self._windows.records.get(offset)
             if known is None:
                 self._unread.add(offset, offset + 1)
             else:
-                lines[known[0]] = None
+                windows[known[0]] = None
             if known is None or was_woken:
                 self._admitted.add(offset)
             else:
@@ -165,46 +167,46 @@ class InOrder(Deferring):
         self._note_waking()
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
-        for line in lines:
-            self._tidy(line)
+        for window in windows:
+            self._tidy(window)
 
-    def _tidy(self, line: Line) -> None:
-        """Defer the records of a line that wait behind a deferred one, and go on with the others."""
-        if line.free and not self._is_keyless and self._has_deferred(line.key):
-            behind = bisect_left(line.free, self._first_deferred(line.key))
-            if behind < len(line.free):
-                self._defer_from(line, behind)
-                self._want(line.key)
+    def _tidy(self, window: KeyWindow) -> None:
+        """Defer the records of a window that wait behind a deferred one, and go on with the others."""
+        if window.free and not self._is_keyless and self._has_deferred(window.key):
+            behind = bisect_left(window.free, self._first_deferred(window.key))
+            if behind < len(window.free):
+                self._defer_from(window, behind)
+                self._want(window.key)
         if slots := self._changes.progress.slots:  # an earlier record of the key may need the same slot
-            for offset in [at for at in line.free[1:] if at in slots and at in self._admitted]:
+            for offset in [at for at in window.free[1:] if at in slots and at in self._admitted]:
                 self._admitted.remove(offset)
                 self._parked.give_up(offset)
-        self._go_on(line)
+        self._offer_or_defer(window)
 
-    def _go_on(self, line: Line) -> None:
-        """Offer a line's next records, or defer them all if it is paused or not due soon."""
-        if not line.free:
+    def _offer_or_defer(self, window: KeyWindow) -> None:
+        """Offer a window's next records, or defer them all if it is paused or not due soon."""
+        if not window.free:
             return
-        if line.key in self._paused:
-            self._defer_from(line, 0)
+        if window.key in self._paused:
+            self._defer_from(window, 0)
             return
-        if not (line.busy or self._is_keyless):
-            due_ms = self._redeliveries.get(line.free[0], NEVER_LEASED).due_ms
+        if not (window.busy or self._is_keyless):
+            due_ms = self._redeliveries.get(window.free[0], NEVER_LEASED).due_ms
             if due_ms > self._by_key.now_ms + self._soon_ms:
-                self._defer_from(line, 0)
+                self._defer_from(window, 0)
                 return
-        self._by_key.offer(line)
+        self._by_key.offer(window)
 
-    def _defer_from(self, line: Line, position: int) -> None:
-        """Defer a line's free records from this position on. Any that are not admitted follow in `place`."""
-        if position < line.offered:
-            self._by_key.withdraw(line)
-        for offset in line.free[position:]:
+    def _defer_from(self, window: KeyWindow, position: int) -> None:
+        """Defer a window's free records from this position on. Those not admitted follow in `place`."""
+        if position < window.offered:
+            self._by_key.withdraw(window)
+        for offset in window.free[position:]:
             if offset in self._admitted:
                 self._admitted.remove(offset)
-                _, size_bytes = self._lines.records[offset]
-                self._lines.remove(offset, is_busy=False)
-                self._defer(Range(offset, offset + 1), _stored_key(line.key), size_bytes)
+                _, size_bytes = self._windows.records[offset]
+                self._windows.remove(offset, is_busy=False)
+                self._defer(Range(offset, offset + 1), _stored_key(window.key), size_bytes)
 
     @property
     def unread(self) -> int | None:
@@ -213,21 +215,21 @@ class InOrder(Deferring):
         return next(iter(self._unread)).start
 
     def learn(self, start: int, keys: Sequence[int], size_bytes: int, now_ms: int) -> None:
-        lines: dict[Line, None] = {}
+        windows: dict[KeyWindow, None] = {}
         for part in self._unread.pop(Range(start, start + len(keys))):
             for offset in range(*part):
                 key = keys[offset - start]
                 key = ~offset if key in (NO_RECORD, UNORDERED) else key_of_kind(ORDER, key)
                 is_free = offset in self._admitted
                 has_room = self._is_keyless or self._room_of(key, size_bytes) > 0
-                if key in self._lines.by_key:
-                    self._by_key.withdraw(self._lines.by_key[key])
-                line = self._lines.add(offset, key, size_bytes, is_busy=not is_free)
-                if is_free and not has_room and line.free[-1] == offset:
-                    self._defer_from(line, len(line.free) - 1)
-                lines[line] = None
-        for line in lines:
-            self._tidy(line)
+                if key in self._windows.by_key:
+                    self._by_key.withdraw(self._windows.by_key[key])
+                window = self._windows.add(offset, key, size_bytes, is_busy=not is_free)
+                if is_free and not has_room and window.free[-1] == offset:
+                    self._defer_from(window, len(window.free) - 1)
+                windows[window] = None
+        for window in windows:
+            self._tidy(window)
         if not self._unread:
             self.hold_from(self._stable_end)
 
@@ -237,24 +239,24 @@ class InOrder(Deferring):
         for part in ended if self._unread else ():
             for unread in self._unread.pop(part):
                 self._admitted.difference_update(range(*unread))
-        lines = self._lines
-        counts: dict[Line, int] = {}
-        for offset in among(lines.records, ended):
-            line, _ = lines.records[offset]
-            was_busy = is_busy(line, offset)
+        windows = self._windows
+        counts: dict[KeyWindow, int] = {}
+        for offset in among(windows.records, ended):
+            window, _ = windows.records[offset]
+            was_busy = is_busy(window, offset)
             if not was_busy:
-                self._by_key.withdraw(line)
+                self._by_key.withdraw(window)
                 self._admitted.discard(offset)
-            lines.remove(offset, is_busy=was_busy)
-            counts[line] = counts.get(line, 0) + was_busy
+            windows.remove(offset, is_busy=was_busy)
+            counts[window] = counts.get(window, 0) + was_busy
         if counts:
             self._patient_until_ms = self._by_key.now_ms + PATIENCE_MS
         has_deferred = self._deferred.count > 0
-        for line, count in counts.items():
-            if line.busy or line.free or (has_deferred and line.key in self._index):
-                self._pace.note(line.key, count)
-                self._want(line.key)
-                self._go_on(line)
+        for window, count in counts.items():
+            if window.busy or window.free or (has_deferred and window.key in self._index):
+                self._pace.note(window.key, count)
+                self._want(window.key)
+                self._offer_or_defer(window)
 
     def drop(self, records: OffsetSet) -> None:
         super().drop(records)
@@ -265,7 +267,7 @@ class InOrder(Deferring):
     def may_place_new(self, room: int) -> bool:
         if self._awaits_room or self._barrier < OFFSET_MAX:
             return False
-        if self._is_keyless and any(not self._room_of(key, 0) for key in self._lines.by_key):
+        if self._is_keyless and any(not self._room_of(key, 0) for key in self._windows.by_key):
             return False
         return self.is_fair or self._room_for_new(room) > 0
 
@@ -289,7 +291,7 @@ class InOrder(Deferring):
         is_behind = not self._is_keyless and (key in self._paused or self._has_deferred(key))
         if is_behind:
             count = 0
-        elif end - start == 1 and key not in self._lines.by_key:
+        elif end - start == 1 and key not in self._windows.by_key:
             count = 1  # a key's first record always has room
         else:
             count = self._room_of(key, size_bytes)
@@ -306,25 +308,25 @@ class InOrder(Deferring):
         if end <= start:
             return 0
         for offset in range(start, end):
-            self._lines.add(offset, key, size_bytes)
+            self._windows.add(offset, key, size_bytes)
             self._admitted.add(offset)
-        line = self._lines.by_key[key]
-        is_behind_unoffered = line.offered + end - start < len(line.free)
+        window = self._windows.by_key[key]
+        is_behind_unoffered = window.offered + end - start < len(window.free)
         if not is_behind_unoffered:
-            self._by_key.offer(line)
+            self._by_key.offer(window)
         return end - start
 
     def _has_enough_keys(self) -> bool:
         """Whether no handler would gain from the keys that are still in the log."""
         if self.is_fair or self._by_key.now_ms >= self._patient_until_ms:
             return False
-        return 0 < 2 * self._handlers <= len(self._lines.by_key) - len(self._waiting) - self._parked.count
+        return 0 < 2 * self._handlers <= len(self._windows.by_key) - len(self._waiting) - self._parked.count
 
     def _room_of(self, key: int, size_bytes: int) -> int:
         """Return how many more records of this size a key may open."""
-        line = self._lines.by_key.get(key)
-        by_pace = self._pace.open_max(key) - (0 if line is None else len(line.busy) + len(line.free))
-        return max(0, min(by_pace, self._lines.room(line, size_bytes)))
+        window = self._windows.by_key.get(key)
+        by_pace = self._pace.open_max(key) - (0 if window is None else len(window.busy) + len(window.free))
+        return max(0, min(by_pace, self._windows.room(window, size_bytes)))
 
     # --- waking ---------------------------------------------------------------------------------------
 
@@ -332,16 +334,16 @@ class InOrder(Deferring):
         self._by_key.now, self._by_key.now_ms = now, now_ms
         # Many short waits would take all the room, so records are then woken only when they are due.
         self._soon_ms = SOON_MS if len(self._waiting) < self._waiting_max // 4 else 0
-        if not self._lines.by_key or self._patient_until_ms > now_ms + PATIENCE_MS:  # the clock may go back
+        if not self._windows.by_key or self._patient_until_ms > now_ms + PATIENCE_MS:  # the clock may go back
             self._patient_until_ms = now_ms + PATIENCE_MS
         self._awaits_room = False
-        self._go_on_ms = 0
+        self._offer_or_defer_ms = 0
         self._pace.tick(now_ms)
         super().tick(now, now_ms, held=held, open_max=open_max)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
 
-    def _defer_paused_lines(self) -> None:
+    def _defer_paused_windows(self) -> None:
         """A record that waits for a token stays open, and so keeps its place in its key's order."""
         self._parked.resumed.clear()
 
@@ -362,7 +364,8 @@ class InOrder(Deferring):
     def _wake_foreign(self, room: int) -> None:
         if self._is_keyless:
             first = min(
-                (line.free[0] for line in self._lines.by_key.values() if line.free), default=OFFSET_MAX
+                (window.free[0] for window in self._windows.by_key.values() if window.free),
+                default=OFFSET_MAX,
             )
             if first < self._foreign_from:
                 return  # none of them could be leased before that record
@@ -376,7 +379,7 @@ class InOrder(Deferring):
 
         def room_for(row: Row) -> int:
             room_of_key = self._room_of(row.key, row.note.size_bytes)
-            if room_of_key < len(self._lines.by_key.get(row.key, ())) // 2:
+            if room_of_key < len(self._windows.by_key.get(row.key, ())) // 2:
                 return 0  # the key has enough to go on with, and few large moves are cheaper than many small
             return min(room_of_key, room - woken_records)
 
@@ -386,25 +389,25 @@ class InOrder(Deferring):
             del wanted[key]
             rows = self._wake_first(key, room_for, now_ms)
             for row in rows:
-                self._lines.add(row.offset, key, row.note.size_bytes)
+                self._windows.add(row.offset, key, row.note.size_bytes)
             if rows:
                 woken_keys += 1
                 woken_records += len(rows)
         self._next_round = self._by_key.taken + woken_keys + min(woken_keys, len(self._by_key.offered))
         has_more_to_try = bool(wanted) and room > 0
         if has_more_to_try and not woken_keys:  # no step follows that would bring the next tick
-            self._go_on_ms = now_ms + 1
+            self._offer_or_defer_ms = now_ms + 1
 
     @property
     def tick_ms(self) -> int | None:
-        times = [self._go_on_ms or super().tick_ms]
-        if self._lines.by_key and self._by_key.now_ms < self._patient_until_ms:
+        times = [self._offer_or_defer_ms or super().tick_ms]
+        if self._windows.by_key and self._by_key.now_ms < self._patient_until_ms:
             times.append(self._patient_until_ms)
         return min(filter(None, times), default=None)
 
     def _first_foreign(self) -> int:
         """Return the first foreign record that is deferred or waking, or OFFSET_MAX."""
-        waking = [offset for offset in self._waking if offset not in self._lines.records]
+        waking = [offset for offset in self._waking if offset not in self._windows.records]
         deferred = [row.offset for row in self._deferred.first_rows_of_kinds(self._foreign_kinds, 1)]
         return min([*waking, *deferred], default=OFFSET_MAX)
 
@@ -417,29 +420,29 @@ class InOrder(Deferring):
         # The key of a reopened record is read only once its ticket is stored.
         return min(self._barrier, next((part.start for part in progress.reopened), OFFSET_MAX))
 
-    def line_of(self, key: int) -> Sequence[int]:
-        line = self._lines.by_key.get(key)
-        return () if line is None else [*line.busy, *line.free]
+    def window_of(self, key: int) -> Sequence[int]:
+        window = self._windows.by_key.get(key)
+        return () if window is None else [*window.busy, *window.free]
 
     def is_blocked(self, key: int, now_ms: int) -> bool:
         if key in self._paused:
             return True
-        line = self._lines.by_key.get(key)
-        if line is not None:
-            return not line.busy and self._redeliveries.get(line.free[0], NEVER_LEASED).due_ms > now_ms
+        window = self._windows.by_key.get(key)
+        if window is not None:
+            return not window.busy and self._redeliveries.get(window.free[0], NEVER_LEASED).due_ms > now_ms
         if key & KIND != ORDER or key not in self._index:
             return False
         return next(self._deferred.rows_of(key)).due_ms > now_ms
 
     def blocked_successors(self, now_ms: int) -> Iterator[int]:
-        for key, line in self._lines.by_key.items():
-            if len(line.free) > 1 and self.is_blocked(key, now_ms):
-                yield from line.free[1:]
+        for key, window in self._windows.by_key.items():
+            if len(window.free) > 1 and self.is_blocked(key, now_ms):
+                yield from window.free[1:]
 
     def count_ordered_keys(self, unplaced: int) -> int | None:
         if self._is_keyless:
             return 1
-        only_open = sum(key not in self._index for key in self._lines.by_key)
+        only_open = sum(key not in self._index for key in self._windows.by_key)
         # Each record whose key is not known counts as a key of its own.
         foreign = sum(self._index.count_records(kind) for kind in self._foreign_kinds)
         return only_open + self._index.count_keys(ORDER) + foreign + self._unread.count + unplaced
@@ -458,7 +461,7 @@ class InOrder(Deferring):
         for page in deferred.pages_before(end):
             if self._visit_ms.get(page, OFFSET_MAX) <= now_ms:
                 free += deferred.count_due_in_page(page, now_ms)
-        keys = [*self._lines.by_key, *self._wanted[ORDER]]
+        keys = [*self._windows.by_key, *self._wanted[ORDER]]
         flowing = {key for key in keys if key in self._index and not self.is_blocked(key, now_ms)}
         last_page = deferred.page_of(end)  # the index cannot tell which of its records lie before `end`
         free += sum(self._index.count_of(key, before_page=last_page) for key in flowing)
@@ -467,5 +470,5 @@ class InOrder(Deferring):
 
 
 def _stored_key(key: int) -> int:
-    """Return the key under which the records of a line are deferred."""
+    """Return the key under which the records of a window are deferred."""
     return key if key >= 0 else key_of_kind(ORDER, own_key(~key))

@@ -1,6 +1,6 @@
 """The open records of an ordered queue by key, and how many of them a key needs (rules Q7 and Q18).
 
-A key's open records are its *line*, and those behind the first one are its *successors*. A worker may keep
+A key's open records are its *window*, and those behind the first one are its *successors*. A worker may keep
 successors in memory although it cannot start them, so their size has a bound.
 """
 
@@ -28,7 +28,7 @@ PERIOD_MS: Final = 250
 """A key's pace is what it has finished in the current period and the one before."""
 
 
-class Line:
+class KeyWindow:
     """The open records of one key."""
 
     __slots__ = ("busy", "bytes", "free", "key", "offered", "worker")
@@ -50,13 +50,13 @@ class Line:
         return len(self.busy) + len(self.free)
 
 
-class Lines:
-    """The lines of one partition. No line is empty."""
+class KeyWindows:
+    """The windows of one partition. No window is empty."""
 
     def __init__(self) -> None:
-        self.by_key: Final[dict[int, Line]] = {}
-        self.records: Final[dict[int, tuple[Line, int]]] = {}
-        """The line and the size of each record, by offset."""
+        self.by_key: Final[dict[int, KeyWindow]] = {}
+        self.records: Final[dict[int, tuple[KeyWindow, int]]] = {}
+        """The window and the size of each record, by offset."""
         self.bytes = 0
         """The size of all successors."""
         self.share_among(1)
@@ -69,39 +69,39 @@ class Lines:
         self._bytes_max = BYTES_MAX * FULL_PARTITIONS // parts
         self._size_min = max(1, SIZE_BYTES_MIN * FULL_PARTITIONS // parts)
 
-    def room(self, line: Line | None, size_bytes: int) -> int:
+    def room(self, window: KeyWindow | None, size_bytes: int) -> int:
         """Return how many more records of this size a key may open. Its first record always has room."""
         # A key may grow while SHARES times its size is less than the free room. Each record adds its size
         # SHARES times to one side of that, and takes it once from the other.
-        spare_bytes = self._bytes_max - self.bytes - (0 if line is None else SHARES * line.bytes)
+        spare_bytes = self._bytes_max - self.bytes - (0 if window is None else SHARES * window.bytes)
         record_bytes = (SHARES + 1) * max(size_bytes, self._size_min)
-        return max(0, -(-spare_bytes // record_bytes)) + (line is None)
+        return max(0, -(-spare_bytes // record_bytes)) + (window is None)
 
-    def add(self, offset: int, key: int, size_bytes: int, *, is_busy: bool = False) -> Line:
-        """Add a record that is not here, and return its line. It must not go before an offered record."""
+    def add(self, offset: int, key: int, size_bytes: int, *, is_busy: bool = False) -> KeyWindow:
+        """Add a record that is not here, and return its window. It must not go before an offered record."""
         size_bytes = max(size_bytes, self._size_min)
-        line = self.by_key.get(key)
-        if line is None:
-            line = self.by_key[key] = Line(key)
+        window = self.by_key.get(key)
+        if window is None:
+            window = self.by_key[key] = KeyWindow(key)
         else:
-            line.bytes += size_bytes
+            window.bytes += size_bytes
             self.bytes += size_bytes
-        self.records[offset] = line, size_bytes
-        insort(line.busy if is_busy else line.free, offset)
-        return line
+        self.records[offset] = window, size_bytes
+        insort(window.busy if is_busy else window.free, offset)
+        return window
 
     def remove(self, offset: int, *, is_busy: bool) -> None:
         """Remove a record that is here, and is not offered."""
-        line, size_bytes = self.records.pop(offset)
-        offsets = line.busy if is_busy else line.free
+        window, size_bytes = self.records.pop(offset)
+        offsets = window.busy if is_busy else window.free
         del offsets[bisect_left(offsets, offset)]
-        left = len(line.busy) + len(line.free)
-        if left <= 1 or size_bytes > line.bytes:
-            size_bytes = line.bytes
-        line.bytes -= size_bytes
+        left = len(window.busy) + len(window.free)
+        if left <= 1 or size_bytes > window.bytes:
+            size_bytes = window.bytes
+        window.bytes -= size_bytes
         self.bytes -= size_bytes
         if not left:
-            del self.by_key[line.key]
+            del self.by_key[window.key]
 
 
 class KeyPace:
