@@ -13,7 +13,7 @@ from millpond.tasks._steps.call import StepCall
 from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._values import storing
 from tests.sim.bodies.judge import NEVER_STOPS, report_of
-from tests.sim.bodies.outside import ONE_NAME, SAME, SENT_ONCE
+from tests.sim.bodies.outside import ONE_NAME, SENT_ONCE
 from tests.sim.tasks.mutants import Mutant
 
 BUGS = {
@@ -82,7 +82,6 @@ SEND_BUGS = {
         NEVER_STOPS, sends.Sends.once_for, "once.is_repeatable = note.is_repeatable", "pass"
     ),
     "a repeat gets a new ID": Mutant(SENT_ONCE, sends.Sends.once_for, "once.id = note.id", "pass"),
-    "a replay misses a step's changes": Mutant(SAME, StepCall._repeat, "known.changes == NULL", "True"),
 }
 
 
@@ -94,7 +93,7 @@ def test_a_body_sees_what_it_would_see_in_one_run(first, is_calm):
 
 
 @pytest.mark.parametrize("is_calm", [True, False])
-def test_a_body_sends_once_and_sees_the_changes_of_its_steps(is_calm):
+def test_a_body_sends_once(is_calm):
     reports = (report_of(seed, is_calm=is_calm, has_sends=True) for seed in range(15))
     assert [report[:2] for report in reports if report.broken] == []
 
@@ -181,7 +180,7 @@ def test_a_planted_bug_in_deploys_breaks_its_promise(name, begin_search):
 
 @pytest.mark.planted
 @pytest.mark.parametrize("name", SEND_BUGS)
-def test_a_planted_bug_in_sends_or_changes_breaks_its_promise(name, begin_search):
+def test_a_planted_bug_in_sends_breaks_its_promise(name, begin_search):
     mutant = SEND_BUGS[name]
     with mutant.planted():
         begin_search(mutant.function)

@@ -100,9 +100,7 @@ class Body(NamedTuple):
     shares_functions: bool = True
     """Whether the functions of all steps have the same name."""
     sends: dict[str, str] | None = None
-    """The nodes before which the body enqueues a job without an ID, each with the method that does.
-    A body with sends also sees what its steps change in the objects that they capture.
-    """
+    """The nodes before which the body enqueues a job without an ID, each with the method that does."""
 
 
 class _Generator:

@@ -132,10 +132,7 @@ class Interpreter:
     # --- steps and waits --------------------------------------------------------------------------------
 
     async def step(self, node, view, options=None, outcome=None):
-        changed = []
-
         def returned():
-            changed[:] = [node.name]
             kind, index = node.choice
             if kind == "error":
                 error = ERRORS[index]()
@@ -151,8 +148,7 @@ class Interpreter:
         elif not self.body.shares_functions:
             function.__qualname__ = node.name
         result = await self.call(node, view, ("step", "astep"), function, options=options)
-        sees_changes = self.body.sends is not None and self.is_async  # those in threads are not stored
-        self.see(view, node.name, (result, changed) if sees_changes else result)
+        self.see(view, node.name, result)
         self.outside.emitted.note_return(node.name)
 
     async def retried(self, node, view):

@@ -305,7 +305,6 @@ class Current(StepCalls):
             body_thread=self._body_thread or threading.get_ident(),
             body_task=self._body_task,
             threads=self._threads,
-            function=task and task.function,
             sends=self._sent(),
             runs_again=task is not None and task.settings.runs_again,
             outer_error=self._outer_error,

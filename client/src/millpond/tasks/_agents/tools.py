@@ -22,7 +22,7 @@ STOP_CHECK_SECONDS: Final = 0.1
 class ToolCall(NamedTuple):
     tool: str
     arguments: Mapping[str, object]
-    """The values that the tool may change, by name."""
+    """What the tool gets, by name. The step checks that none is a session in an open transaction."""
     sibling_ids: Collection[str]
     """The ids of the calls that run concurrently with this one."""
     caller: asyncio.Task[Any]
@@ -36,7 +36,7 @@ async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], 
     is_replayed = known is not None and known.state != "tried"
     has_started = is_group_failing = False
 
-    async def tool(**_watched: object) -> object:
+    async def tool(**_arguments: object) -> object:
         nonlocal has_started
         has_started = True
         return await body()

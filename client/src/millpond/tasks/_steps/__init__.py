@@ -27,8 +27,6 @@ The modules, from the outside in:
 - `numbering`: names for steps that come several times.
 - `emitting`: the job's output, which is stored in the background and before each outcome.
 - `undoing`: which calls of a cancelled job run, and how that job ends.
-- `changes`, `change_format`, `replaying`: what a function has changed in its arguments, as data, and back.
-- `reach`, `contents`, `step_code`: the objects that a function gets, their parts, and what its code uses.
 - `children`, `digests`: which child belongs to which call.
 - `results`, `errors`, `placeholders`: results and exceptions as stored data, and back.
 - `branches`: what private parts of asyncio tell about a job's tasks.

@@ -23,7 +23,6 @@ class Activity:
         self.active = 0
         self.begun = 0
         """How many calls have begun."""
-        self.ended = 0
         self.changes = 0
         """It grows whenever a call becomes active. While it stays the same, the pass has been quiet."""
         self.checks = 0
@@ -39,7 +38,6 @@ class Activity:
     def end_call(self) -> None:
         with self._lock:
             self.open -= 1
-            self.ended += 1
         self._count_active(-1)
 
     @contextmanager

@@ -206,9 +206,8 @@ class StepCalls:
             call.stepper.fail(reason)
         waits, timeout_ms = self._options
         call.callee = callee_of(function)
-        call.run = partial(function, *args, **kwargs)
         return Function(
-            run=call.run,
+            run=partial(function, *args, **kwargs),
             is_coroutine=inspect.iscoroutinefunction(function),
             converter=result_converter(function),
             waits=waits or (),

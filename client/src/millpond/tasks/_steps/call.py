@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeAlia
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, encode
+from millpond._jobs.call import encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
@@ -33,13 +33,9 @@ from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
-from millpond.tasks._steps.change_format import ABSENT
-from millpond.tasks._steps.changes import Snapshot, StoredChanges
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.lineage import marks_of
 from millpond.tasks._steps.paths import NO_FUNCTION
-from millpond.tasks._steps.reach import captured_values
-from millpond.tasks._steps.replaying import Replay
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue
@@ -178,7 +174,7 @@ class Branch(Protocol):
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
 
     async def settle_timeouts(self) -> None:
-        """Before a new step: wait until the stored expiries and changes are repeated."""
+        """Before a new step: wait until the stored expiries are repeated."""
 
     async def keep_expiries(self, name: str) -> None:
         """Let the next write store the new expiries, since the body continues past them to this step."""
@@ -210,11 +206,6 @@ class StepCall:
         """Whether the branch may have got JobCancelled before this call."""
         self.code: object = None
         """The code object of the step's function, if the call is made in a thread."""
-        self.run: partial[Any] | None = None
-        """The step's function with its arguments, if it has one."""
-        self._snapshot: Snapshot | None = None
-        self._changes = StoredChanges()
-        self._ended_calls = stepper.activity.ended
         self._job = job
         self.kind: Kind = kind
         self._rules = stepper.rules
@@ -304,22 +295,7 @@ class StepCall:
                 await self.branch.repeat_timeouts(name)
 
     async def _repeat(self, known: Entry) -> Outcome:
-        """Give the body a stored outcome again, with the changes that its function has made."""
-        if known.changes == NULL or self.run is None or self._snapshot is not None:
-            return await self._repeat_in_turn(known)
-        replay = Replay(self.stepper, known, self.run)
-        # A cancellation may replace the outcome.
-        self._changes = StoredChanges(known.changes, known.changes, replay.result)
-        try:
-            outcome = await self._repeat_in_turn(known)
-        except BaseException as error:  # all are re-raised
-            if self.branch.is_cancellation(error) and not self.stepper.has_ended:
-                replay.apply()
-            raise
-        replay.apply()
-        return outcome
-
-    async def _repeat_in_turn(self, known: Entry) -> Outcome:
+        """Give the body a stored outcome again."""
         self._turn = known.turn
         self.stepper.order.claim(known.turn)
         if known.cancellation is not None:
@@ -496,19 +472,6 @@ class StepCall:
             marks=self.marks,
         )
 
-    def _add(self, entry: Entry) -> None:
-        """Let the next write store a new outcome, with what the function has changed."""
-        self._rules.add(self._with_changes(entry))
-
-    def _with_changes(self, entry: Entry) -> Entry:
-        bytes_left = self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
-        changes = self._changes.within(bytes_left)
-        return entry if changes == NULL else replace(entry, changes=changes)
-
-    def changed_result(self, entry: Entry) -> object:
-        """Return the object that the function has changed and returned, or ABSENT."""
-        return self._changes.result if entry.changes == self._changes.whole else ABSENT
-
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self.kind, self._started_ms, **facts)
 
@@ -533,11 +496,11 @@ class StepCall:
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
         # The result counts unless the body continues past the cancellation.
         if self._unseen_result is not None:
-            self._add(replace(entry, has_result=True, **self._unseen_result._asdict()))
+            self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
         elif self.kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
-            self._add(entry)
+            self._rules.add(entry)
         # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
-        stepper.failures.note_cancellation(self._with_changes(entry))
+        stepper.failures.note_cancellation(entry)
         stepper.order.skip(unseen_turn)
         if self._unseen_result is not None:
             await self.branch.ask(self._rules.flush)
@@ -549,7 +512,7 @@ class StepCall:
         of its entry.
         """
         entry = self._stamped(self._entry("held", error=stored_error(error), **facts))
-        self._add(entry)
+        self._rules.add(entry)
         self.branch.raise_cancellation()
         return await self._deliver(Outcome(entry, error))
 
@@ -656,12 +619,6 @@ class StepCall:
 
         `waiting` is the stored wait after its last failed try, if an earlier pass has made one.
         """
-        if waiting is not None and waiting.changes != NULL:  # of the failed tries
-            self._snapshot = Snapshot(function.run, self.stepper.globals)
-            self._changes = StoredChanges(waiting.changes, waiting.changes)
-            Replay(self.stepper, waiting, function.run).apply()
-        if self.stepper.order.has_changes_to_repeat and self.name not in self.stepper.order.insertions:
-            await self.branch.settle_timeouts()  # again, so that the other branches have done the same
         while True:
             if waiting is not None:
                 self.stepper.order.insertions.discard(self.name)
@@ -702,36 +659,24 @@ class StepCall:
             until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])
             summary = without_parts(stored_error(error))
             free_variables(error)
-            waiting = self._with_changes(
-                self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
-            )
+            waiting = self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
 
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
-        if database := open_transaction(partial(captured_values, function.run)):
+        if database := open_transaction(partial(_arguments_of, function.run)):
             stepper.fail(
                 f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
                 "would roll back the step's work, and the step would not run again. Move the transaction "
                 "into the step's function"
             )
-        snapshot = self._snapshot = self._snapshot or Snapshot(function.run, stepper.globals)
         running = RunningFunction(self.name, self._started_ms)
-        result = None
         try:
             stepper.emitter.begin_try(step)
             stepper.session.slow_steps.begin_try(stepper.note, running)
-            ran = await self.branch.run(function, step)
-            result, _ = ran
-            return ran
+            return await self.branch.run(function, step)
         finally:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
-            has_other_ended = stepper.activity.ended != self._ended_calls
-            self._changes = snapshot.changes(
-                result,
-                stepper.next_moment if self._overlaps else int,
-                may_be_by_threads=has_other_ended and self.branch.task is None,
-            )
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on
@@ -769,7 +714,7 @@ class StepCall:
 
     async def _store_result(self, stored: StoredValue) -> Entry:
         entry = self._stamped(self._entry("done", value=stored.value, shape=stored.shape))
-        self._add(entry)
+        self._rules.add(entry)
         await self.branch.ask(self._rules.flush)
         self.stepper.has_advanced = True
         return entry
@@ -788,6 +733,11 @@ class StepCall:
 def step_timeout(name: str, function: Function) -> TimeoutError:
     """Return the failure of a try that has taken too long."""
     return TimeoutError(f"the step {name!r} took longer than its timeout of {function.timeout_s:g} s")
+
+
+def _arguments_of(run: partial[Any]) -> list[object]:
+    """Return a function's arguments, including the object whose method it is."""
+    return [*run.args, *run.keywords.values(), getattr(run.func, "__self__", None)]
 
 
 def _is_repeated(known: Entry) -> bool:

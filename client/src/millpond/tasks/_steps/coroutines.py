@@ -318,11 +318,9 @@ class TaskBranch:
         while expiries.repeats:
             await asyncio.wait(expiries.repeats)
             stepper.check()
-        has_expiries = bool(stepper.unrepeated)
-        if has_expiries or stepper.order.has_changes_to_repeat:
+        if stepper.unrepeated:
             await turns.take(stepper.order.after_stored)  # so that the other branches have made their calls
             turns.release()
-        if has_expiries:
             stepper.check_path()
 
     async def keep_expiries(self, name: str) -> None:

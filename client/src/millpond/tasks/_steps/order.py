@@ -11,7 +11,6 @@ import threading
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from millpond._jobs.call import NULL
 from millpond._jobs.history import Entry, JobHistory
 
 REACTION_MS: Final = 500
@@ -63,14 +62,6 @@ class Order:
         self._afters = {entry.after for entry in (*entries, *history.waits.values())}
         lone = {entry.turn for entry in entries if not entry.overlaps}
         self._confirmed = max(self._afters - lone, default=0)
-        self._last_change = max((it.turn for it in entries if it.overlaps and it.changes != NULL), default=0)
-        self._has_changing_tries = any(it.changes != NULL for it in history.waits.values())
-
-    @property
-    def has_changes_to_repeat(self) -> bool:
-        """Whether a stored outcome or a failed try may still change an object that a new function gets."""
-        has_outcome = bool(self._last_change) and (self.next or math.inf) <= self._last_change
-        return has_outcome or self._has_changing_tries
 
     def is_confirmed(self, turn: int) -> bool:
         """Whether an earlier pass has continued past this outcome. Passing a later one shows that too,

@@ -36,13 +36,11 @@ def placeholder(
     class_name: str = "",
     fields: Mapping[str, Any] | None = None,
     text: str | None = None,
-    may_be_shown: Callable[[], bool] = lambda: True,
 ) -> Any:
     """Return a placeholder. `what` names the value for people, and `reason` says why it is not stored.
 
     The placeholder passes for an instance of `class_name`. Reading one of its `fields`, or its `text` with
-    `str`, does not count as a use. Nor does `repr`, which also formats the items of a container, if it
-    `may_be_shown`.
+    `str`, does not count as a use. Nor does `repr`, which also formats the items of a container.
     """
     known = dict(fields or {})
 
@@ -67,6 +65,6 @@ def placeholder(
 
     members: dict[str, Any] = {f"__{name}__": use for name in _USES}
     members |= {"__getattribute__": attribute, "__str__": as_text, "__format__": as_text}
-    members["__repr__"] = lambda _self: f"<{what}, which is not stored>" if may_be_shown() else use()
+    members["__repr__"] = lambda _self: f"<{what}, which is not stored>"
     # `what` is the name of the class, so that it shows in the error of a C function that refuses the object.
     return type(what, (), members)()

@@ -18,7 +18,6 @@ from millpond._jobs.history import Entry
 from millpond._serde.typed_json import Json
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
-from millpond.tasks._steps.change_format import ABSENT
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
 from millpond.tasks._steps.errors import doubt_about_class, revived, stored_error
 from millpond.tasks._steps.placeholders import placeholder
@@ -70,8 +69,6 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
     raise_if_failed(call, outcome)
     stepper = call.stepper
     entry = outcome.entry
-    if (changed := call.changed_result(entry)) is not ABSENT:
-        return changed
     what = f"the result of step {call.name!r}"
 
     def restored() -> Any:

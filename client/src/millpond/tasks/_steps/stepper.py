@@ -28,12 +28,10 @@ from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._rules.running_steps import running_key
 from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
-from millpond.tasks._steps.change_format import moments_after
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
-from millpond.tasks._steps.reach import Globals
 from millpond.tasks._steps.sends import Sends
 from millpond.tasks._steps.undoing import Undoing, Unwinding
 from millpond.tasks.session import AppSession, Work
@@ -113,8 +111,6 @@ class BodyEnvironment(NamedTuple):
     """The asyncio task of the body, if that is a coroutine."""
     threads: Executor | None
     """Where `astep` runs plain functions. None: in the default executor of its event loop."""
-    function: object
-    """The task's function."""
     sends: Sends
     runs_again: bool
     """Whether the task has `on_unread="run_again"`."""
@@ -144,12 +140,6 @@ class Stepper:
         self.session = session
         self.environment = environment
         self.activity = Activity()
-        self.globals = Globals(environment.function)
-        self.replayed: dict[int, tuple[object, Any]] = {}
-        """By their ids: the objects that this pass has changed for stored steps, with the parts they got."""
-        self.moments: dict[tuple[int, object], int] = {}
-        """By the id of such an object and a key: the latest `Change.moment` that was repeated."""
-        self._new_moments: Iterator[int] | None = None
         self.failures = Failures(self.rules, self.call.task, environment.body_thread)
         self._undoing: Undoing | None = None
         self.emitter = Emitter(self)
@@ -183,7 +173,7 @@ class Stepper:
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
-        """Held by a thread while it settles the end of a wait, or repeats a step's changes."""
+        """Held by a thread while it settles the end of a wait."""
         self._backend_lock = session.new_lock()
         """Held while a rule runs, since the rules of a pass must not run side by side."""
         self._order: Order | None = None
@@ -486,14 +476,6 @@ class Stepper:
         if not (self._is_writing and self.rules.unstored):
             return False
         return goes_back or self.rules.is_rest_large
-
-    def next_moment(self) -> int:
-        """Return the `Change.moment` for a function that has just ended."""
-        with self.settling:
-            history = self.rules.history
-            if self._new_moments is None:
-                self._new_moments = moments_after([*history.steps.values(), *history.waits.values()])
-            return next(self._new_moments)
 
     @property
     def _waited_ms(self) -> int:
