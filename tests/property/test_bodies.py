@@ -7,10 +7,13 @@ import pytest
 from millpond.tasks._rules import children
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
-from millpond.tasks._steps import children as matching
-from millpond.tasks._steps import coroutines, failures, new_sends, paths, sends
 from millpond.tasks._steps.call import StepCall
-from millpond.tasks._steps.expiries import Expiries
+from millpond.tasks._steps.concurrency import coroutines
+from millpond.tasks._steps.concurrency.expiries import Expiries
+from millpond.tasks._steps.outcomes import failures
+from millpond.tasks._steps.replay import paths
+from millpond.tasks._steps.sending import children as matching
+from millpond.tasks._steps.sending import new_sends, sends
 from millpond.tasks._values import storing
 from tests.sim.bodies.judge import NEVER_STOPS, report_of
 from tests.sim.bodies.outside import ONE_NAME, SENT_ONCE

@@ -10,8 +10,8 @@ import pytest
 from millpond.errors import StorageFull
 from millpond.tasks import current
 from millpond.tasks._rules.passes import Pass
-from millpond.tasks._steps import emitting
-from millpond.tasks._steps.emitting import UNSTORED_BYTES_MAX
+from millpond.tasks._steps.sending import emitting
+from millpond.tasks._steps.sending.emitting import UNSTORED_BYTES_MAX
 from tests.support.output import RESTART, shown, stream_of
 from tests.support.waiting import WAIT_SECONDS
 

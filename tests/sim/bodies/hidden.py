@@ -19,7 +19,7 @@ def _public_getattr(owner, name, *default):
 def private_names_hidden():
     """The frames in which tasks wait go too, since their functions and variables are private names."""
     with ExitStack() as stack:
-        stack.enter_context(patch(f"{STEPS}.branches.frames_of", lambda _task: []))
+        stack.enter_context(patch(f"{STEPS}.concurrency.branches.frames_of", lambda _task: []))
         for name in [name for name in sys.modules if name.startswith(STEPS)]:
             stack.enter_context(patch.object(sys.modules[name], "getattr", _public_getattr, create=True))
         yield

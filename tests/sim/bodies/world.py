@@ -242,7 +242,7 @@ class World:
         """Let the writer in the background be late for half of the items, as a real one is."""
         if not self.outside.emitted.emits:
             return nullcontext()
-        from millpond.tasks._steps.emitting import Emitter  # noqa: PLC0415 - the legacy SDK lacks it
+        from millpond.tasks._steps.sending.emitting import Emitter  # noqa: PLC0415 - the legacy SDK lacks it
 
         start_writer = Emitter._start_writer
         store = Emitter.store

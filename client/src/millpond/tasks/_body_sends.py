@@ -1,7 +1,7 @@
 """Tells the running job, if any, of each job, batch, message or signal that its body sends (rule J11).
 
 Each function returns a `Once`, which says whether an earlier pass has made the send, and takes its answer.
-`_steps.sends` keeps the notes.
+`_steps.sending.sends` keeps the notes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from millpond._jobs.call import TaskCall, comparable
 from millpond._jobs.history import digest_of
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.jobs import Enqueued, Jobs
-from millpond.tasks._steps.sends import Content, Note, Once
+from millpond.tasks._steps.sending.sends import Content, Note, Once
 from millpond.tasks.session import Work, new_id, now_ms
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def note_of_jobs(app: App | None, calls: Sequence[TaskCall], *, batch: str = "")
 
 
 def _digests_of_jobs(app: App | None, calls: Sequence[TaskCall], is_batch: bool) -> list[str]:
-    from millpond.tasks._steps.digests import DIGITS, digests_of  # noqa: PLC0415 - it imports the callers
+    from millpond.tasks._steps.sending.digests import DIGITS, digests_of  # noqa: PLC0415 - it imports the callers
 
     each = [digests_of(call, app.find_task(call.task) if app else None) for call in calls]
     by_name = ([digests[min(at, len(digests) - 1)] for digests in each] for at in range(max(map(len, each))))

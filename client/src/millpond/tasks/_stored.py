@@ -13,7 +13,7 @@ from millpond.tasks._body_sends import abegin, begin, named, running_body
 from millpond.tasks._rules.batches import Planned, check_same_work, enqueue_batch, read_record, relay_part
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.originals import note_of
-from millpond.tasks._steps.sends import Note, Once
+from millpond.tasks._steps.sending.sends import Note, Once
 from millpond.tasks._unowned_format.guards import enqueue_members
 from millpond.tasks.deferral import Deferral, Deferred
 from millpond.tasks.job import Job, job_of

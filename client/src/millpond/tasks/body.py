@@ -42,8 +42,8 @@ from millpond.tasks._including import import_all
 from millpond.tasks._raised import Deadlock, Snooze, Suspended, described
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
-from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
-from millpond.tasks._steps.timers import Timers, watched
+from millpond.tasks._steps.concurrency.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
+from millpond.tasks._steps.concurrency.timers import Timers, watched
 from millpond.tasks._working.last_lines import Line, watch_logging
 from millpond.tasks._working.logs import LogOptions, active_logging, process_logging
 from millpond.tasks._working.trackers import trackers

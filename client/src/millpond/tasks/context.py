@@ -41,16 +41,17 @@ from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.describing import member_ids
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.port import Lease
-from millpond.tasks._steps import results, waits
+from millpond.tasks._steps import waits
 from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall
-from millpond.tasks._steps.emitting import is_on_event_loop, running_task
-from millpond.tasks._steps.failures import running_item
-from millpond.tasks._steps.new_sends import prepare_send
-from millpond.tasks._steps.numbering import Numbering
-from millpond.tasks._steps.sends import Content, Note, Once, Sends
+from millpond.tasks._steps.concurrency.threads import ThreadBranch, blocking
+from millpond.tasks._steps.outcomes import results
+from millpond.tasks._steps.outcomes.failures import running_item
+from millpond.tasks._steps.replay.numbering import Numbering
+from millpond.tasks._steps.sending.emitting import is_on_event_loop, running_task
+from millpond.tasks._steps.sending.new_sends import prepare_send
+from millpond.tasks._steps.sending.sends import Content, Note, Once, Sends
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
-from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.undoing import CONTINUE_AS
 from millpond.tasks._steps.waits import Until
 from millpond.tasks._values.annotations import converter_for
@@ -841,6 +842,6 @@ def current() -> Current:
 
 @cache
 def _task_branch_class() -> Callable[..., Branch]:
-    from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
+    from millpond.tasks._steps.concurrency.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
 
     return TaskBranch

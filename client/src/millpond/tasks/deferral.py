@@ -23,7 +23,7 @@ from millpond.tasks.job import Job, job_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
-    from millpond.tasks._steps.sends import Once
+    from millpond.tasks._steps.sending.sends import Once
     from millpond.tasks.app import App
     from millpond.tasks.task import Prepared, Task
 

@@ -48,7 +48,7 @@ from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, DetachedLea
 from millpond.tasks._rules.describing import progress_key, start_key
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission
-from millpond.tasks._steps import emitting
+from millpond.tasks._steps.sending import emitting
 from millpond.tasks._working.abandoned import REMARK, was_abandoned
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.bulk import BulkLane, Seat

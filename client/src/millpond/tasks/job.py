@@ -27,7 +27,7 @@ from millpond.tasks._rules.deadlocks import Waiter, check_wait
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.reasons import ERROR_CHARACTERS_MAX
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
-from millpond.tasks._steps.sends import Once
+from millpond.tasks._steps.sending.sends import Once
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration

@@ -31,7 +31,7 @@ from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, jobs_in, plan
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.schemas import Declaration
-from millpond.tasks._steps.sends import Note, Once
+from millpond.tasks._steps.sending.sends import Note, Once
 from millpond.tasks.deferral import Deferral, Deferred, adefault_deferral, default_deferral, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of
 from millpond.tasks.options import KeyLimit, TaskOptions, in_zone, settings_of

@@ -41,7 +41,7 @@ from millpond._runner.termination import has_signal, on_sigterm
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import flush_messages
 from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer
-from millpond.tasks._steps.timers import check_loop
+from millpond.tasks._steps.concurrency.timers import check_loop
 from millpond.tasks._tracebacks import log_error
 from millpond.tasks._working.banner import announce
 from millpond.tasks._working.budgets import Budget, Gate

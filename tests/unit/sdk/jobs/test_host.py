@@ -15,7 +15,7 @@ from millpond._jobs.ownership import Request
 from millpond._jobs.selection import Selection
 from millpond._jobs.status import JOB, View, status_in
 from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull, StorageFailed
-from millpond.tasks._steps.turns import let_others_run
+from millpond.tasks._steps.concurrency.turns import let_others_run
 from millpond.tasks.backends._memory_owner import MemoryKeys, MemoryOwner
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from millpond.wire.errors import Outcome

@@ -13,7 +13,7 @@ from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.tasks import App, Fail, JobCancelled, JobFailed, current
 from millpond.tasks._raised import Suspended
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._steps import sends
+from millpond.tasks._steps.sending import sends
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from millpond.tasks import App, JobFailed, current
 from millpond.tasks._rules.passes import Pass
-from millpond.tasks._steps.timers import check_loop
+from millpond.tasks._steps.concurrency.timers import check_loop
 from tests.sim.bodies.outside import VirtualLoop
 from tests.sim.bodies.world import _Clock
 
@@ -541,7 +541,7 @@ def test_the_timeout_of_a_later_step_does_not_stand_in_for_a_timer_that_is_gone(
 
 
 def test_a_later_pass_waits_for_the_timer_that_has_started_a_fallback(app, monkeypatch):
-    monkeypatch.setattr("millpond.tasks._steps.turns.GAP_SECONDS", 0.02)
+    monkeypatch.setattr("millpond.tasks._steps.concurrency.turns.GAP_SECONDS", 0.02)
 
     @app.task(retries=0)
     async def order() -> str:

@@ -12,7 +12,8 @@ import anyio
 import pytest
 
 from millpond.tasks import App, JobCancelled, JobFailed, Prepared, current
-from millpond.tasks._steps import call, turns
+from millpond.tasks._steps import call
+from millpond.tasks._steps.concurrency import turns
 
 DAY = 86_400
 

@@ -16,7 +16,7 @@ from millpond._jobs.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, current
 from millpond.tasks._rules.owner_client import read_history
-from millpond.tasks._steps import suspension
+from millpond.tasks._steps.concurrency import suspension
 
 
 class Declined(Exception):

@@ -4,8 +4,8 @@ from contextlib import closing
 from types import SimpleNamespace
 
 from millpond._jobs.history import Entry
-from millpond.tasks._steps import turns
-from millpond.tasks._steps.order import Order
+from millpond.tasks._steps.concurrency import turns
+from millpond.tasks._steps.replay.order import Order
 from tests.sim.loop import SimLoop
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from millpond.tasks._agents.names import is_in_scope, operation_of
 from millpond.tasks._agents.waiting import CATCH_UP_SECONDS, wait_while
-from millpond.tasks._steps.turns import loop_time
+from millpond.tasks._steps.concurrency.turns import loop_time
 from millpond.tasks.context import Current
 
 

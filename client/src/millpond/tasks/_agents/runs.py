@@ -18,8 +18,8 @@ from millpond._jobs.history import RUN_MARKER
 from millpond.tasks._agents.names import shortened
 from millpond.tasks._agents.prompts import Digests
 from millpond.tasks._agents.waiting import CATCH_UP_SECONDS, wait_while
+from millpond.tasks._steps.concurrency.turns import loop_time
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.turns import loop_time
 from millpond.tasks.context import Current
 
 AGENT_CHARACTERS_MAX: Final = 70

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 from millpond._platform.background import Tasks
 from millpond.tasks._agents.waiting import until_set
 from millpond.tasks._raised import running_branch
-from millpond.tasks._steps.branches import errors_of_groups
 from millpond.tasks._steps.call import Ran
-from millpond.tasks._steps.coroutines import shield_of_anyio
+from millpond.tasks._steps.concurrency.branches import errors_of_groups
+from millpond.tasks._steps.concurrency.coroutines import shield_of_anyio
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks.context import Current
 

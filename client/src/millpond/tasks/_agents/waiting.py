@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Final
 
+from millpond.tasks._steps.concurrency.turns import GAP_SECONDS, POLL_SECONDS
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.turns import GAP_SECONDS, POLL_SECONDS
 
 CATCH_UP_SECONDS: Final = GAP_SECONDS / 2
 """How long other branches get to reach their stored steps. A longer wait could reorder stored outcomes."""

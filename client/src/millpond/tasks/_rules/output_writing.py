@@ -8,7 +8,7 @@ earlier passes have left:
   its items again, and they are left out.
 - Any other part is withdrawn.
 
-`tasks._steps.emitting` queues the events, and `passes` sends the lines.
+`tasks._steps.sending.emitting` queues the events, and `passes` sends the lines.
 """
 
 from __future__ import annotations

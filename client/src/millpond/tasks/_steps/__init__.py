@@ -18,18 +18,12 @@ The terms of this package:
 The modules, from the outside in:
 
 - `api`, `waits`: functions, children and waits, for `Current`. Each call makes one `call.StepCall`.
-- `threads`, `coroutines`: how a call blocks in a thread, and how it waits in an asyncio task.
-- `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
-- `timers`, `expiries`: the timers that a body sets on its event loop, and their places among the outcomes.
-- `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
-- `paths`, `lineage`: whether a branch has left the path that earlier passes have stored.
-- `sends`, `new_sends`: the jobs and messages that a body sends outside steps.
-- `numbering`: names for steps that come several times.
-- `emitting`: the job's output, which is stored in the background and before each outcome.
+- `stepper`: what all calls of a pass share.
 - `undoing`: which calls of a cancelled job run, and how that job ends.
-- `children`, `digests`: which child belongs to which call.
-- `results`, `errors`, `placeholders`: results and exceptions as stored data, and back.
-- `branches`: what private parts of asyncio tell about a job's tasks.
+- `outcomes/`: results and exceptions, as stored data and as the body gets them.
+- `replay/`: keeps a pass on the stored path, and in the stored order.
+- `concurrency/`: calls in threads and asyncio tasks, and the timers around them.
+- `sending/`: the jobs, messages and output that a body sends.
 """
 
 # Errors that released versions have stored name this module as that of `SignalTimeout`.

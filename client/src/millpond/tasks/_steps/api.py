@@ -30,12 +30,12 @@ from typing import (
 from msgspec.structs import replace
 
 from millpond._jobs.call import checked_ms
-from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
-from millpond.tasks._steps.children import Children
-from millpond.tasks._steps.paths import callee_named, callee_of
+from millpond.tasks._steps.concurrency.threads import blocking
+from millpond.tasks._steps.outcomes import results
+from millpond.tasks._steps.replay.paths import callee_named, callee_of
+from millpond.tasks._steps.sending.children import Children
 from millpond.tasks._steps.stepper import Stop
-from millpond.tasks._steps.threads import blocking
 from millpond.tasks._values.annotations import result_converter
 from millpond.tasks.options import checked_waits
 from millpond.tasks.task import Prepared

@@ -33,9 +33,9 @@ from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
-from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
-from millpond.tasks._steps.lineage import marks_of
-from millpond.tasks._steps.paths import NO_FUNCTION
+from millpond.tasks._steps.outcomes.errors import can_be_revived, stored_error, without_parts
+from millpond.tasks._steps.replay.lineage import marks_of
+from millpond.tasks._steps.replay.paths import NO_FUNCTION
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue

@@ -26,13 +26,13 @@ from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._rules.running_steps import running_key
-from millpond.tasks._steps import paths
-from millpond.tasks._steps.activity import Activity
-from millpond.tasks._steps.emitting import Emitter
-from millpond.tasks._steps.errors import Doubt
-from millpond.tasks._steps.failures import Failures
-from millpond.tasks._steps.order import Order
-from millpond.tasks._steps.sends import Sends
+from millpond.tasks._steps.concurrency.activity import Activity
+from millpond.tasks._steps.outcomes.errors import Doubt
+from millpond.tasks._steps.outcomes.failures import Failures
+from millpond.tasks._steps.replay import paths
+from millpond.tasks._steps.replay.order import Order
+from millpond.tasks._steps.sending.emitting import Emitter
+from millpond.tasks._steps.sending.sends import Sends
 from millpond.tasks._steps.undoing import Undoing, Unwinding
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
@@ -40,7 +40,7 @@ from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest
 if TYPE_CHECKING:
     from concurrent.futures import Executor
 
-    from millpond.tasks._steps.coroutines import OnLoop
+    from millpond.tasks._steps.concurrency.coroutines import OnLoop
 
 T = TypeVar("T")
 

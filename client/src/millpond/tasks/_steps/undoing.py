@@ -27,7 +27,7 @@ from weakref import WeakSet
 from millpond.tasks._raised import RunningStep, Suspended, running_job
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import FRESH_MS, Overtaken
-from millpond.tasks._steps.emitting import running_task
+from millpond.tasks._steps.sending.emitting import running_task
 from millpond.wire.errors import MillpondError
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class Undoing:
         if running_job.get() is not None:  # the thread of a pool keeps its own context for the next item
             _refused_pass.set(self._mark)
         if task is not None and self._body_task is not None:
-            from millpond.tasks._steps.branches import set_in  # noqa: PLC0415 - it loads asyncio
+            from millpond.tasks._steps.concurrency.branches import set_in  # noqa: PLC0415 - it loads asyncio
 
             set_in(self._body_task, _refused_pass, self._mark)
         self.has_refused = True
@@ -182,7 +182,7 @@ class Undoing:
 
     def other_branches(self) -> set[Any]:
         """Return the asyncio tasks that may be about to undo steps. Call this in the body's own task."""
-        from millpond.tasks._steps.branches import tasks_of  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._steps.concurrency.branches import tasks_of  # noqa: PLC0415 - it loads asyncio
 
         return tasks_of(running_job.get()) - {self._body_task}
 

@@ -15,8 +15,8 @@ from typing import Any
 from millpond._jobs.call import check_name
 from millpond._jobs.history import Entry
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Outcome, StepCall
+from millpond.tasks._steps.outcomes import results
 from millpond.tasks._steps.stepper import Stop
 from millpond.wire.durations import Duration, delay_ms, in_seconds, is_number
 from millpond.wire.errors import InvalidRequest

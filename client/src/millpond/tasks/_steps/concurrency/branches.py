@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_branch, running_step
-from millpond.tasks._steps.lineage import marks_of
+from millpond.tasks._steps.replay.lineage import marks_of
 
 T = TypeVar("T")
 

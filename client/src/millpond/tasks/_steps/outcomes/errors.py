@@ -30,7 +30,7 @@ from millpond._core.worker.messages import safe_text
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.history import Raised
 from millpond.tasks._raised import described, leaves_of
-from millpond.tasks._steps.placeholders import Refuse, placeholder
+from millpond.tasks._steps.outcomes.placeholders import Refuse, placeholder
 from millpond.tasks._values.annotations import converter_of
 from millpond.tasks._values.classes import ClassMissing, Unstorable, class_named, type_name
 from millpond.tasks._values.restoring import restored_value

@@ -18,11 +18,11 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from millpond.tasks._raised import Suspended
-from millpond.tasks._steps.activity import Activity
-from millpond.tasks._steps.branches import Busy, busy_branches
-from millpond.tasks._steps.expiries import Expiries
+from millpond.tasks._steps.concurrency.activity import Activity
+from millpond.tasks._steps.concurrency.branches import Busy, busy_branches
+from millpond.tasks._steps.concurrency.expiries import Expiries
+from millpond.tasks._steps.concurrency.turns import StartHelper, let_others_run_shared, loop_time
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
-from millpond.tasks._steps.turns import StartHelper, let_others_run_shared, loop_time
 
 LIBRARY_SECONDS: Final = 0.2
 """How long a pass waits for any other busy branch, such as the reader of a connection."""

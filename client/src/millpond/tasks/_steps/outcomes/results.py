@@ -18,9 +18,9 @@ from millpond._jobs.history import Entry
 from millpond._serde.typed_json import Json
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
-from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
-from millpond.tasks._steps.errors import doubt_about_class, revived, stored_error
-from millpond.tasks._steps.placeholders import placeholder
+from millpond.tasks._steps.outcomes.errors import doubt_about_class, revived, stored_error
+from millpond.tasks._steps.outcomes.placeholders import placeholder
+from millpond.tasks._steps.sending.children import Children, FindTask, failure_of, has_failed_child
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._values.annotations import converter_of, converter_of_member
 from millpond.tasks._values.classes import ClassMissing, Unstorable

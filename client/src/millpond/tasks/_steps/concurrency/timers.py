@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from millpond.tasks._raised import running_job
-from millpond.tasks._steps.lineage import start_marked
+from millpond.tasks._steps.replay.lineage import start_marked
 
 T = TypeVar("T")
 

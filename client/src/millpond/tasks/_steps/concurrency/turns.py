@@ -13,7 +13,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from millpond.tasks._steps.branches import tasks_of
+from millpond.tasks._steps.concurrency.branches import tasks_of
 from millpond.tasks._steps.stepper import Stepper
 
 LOOP_TURNS: Final = 20

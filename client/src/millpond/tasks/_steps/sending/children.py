@@ -19,7 +19,7 @@ from millpond._jobs.history import Entry
 from millpond.tasks._rules.children import indexes_of, stored_digests
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.call import Outcome, StepCall
-from millpond.tasks._steps.digests import digests_of
+from millpond.tasks._steps.sending.digests import digests_of
 from millpond.tasks.task import Task
 from millpond.wire.errors import JobFailed
 

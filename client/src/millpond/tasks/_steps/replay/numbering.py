@@ -32,7 +32,7 @@ class Numbering:
         have been started by it afterwards.
         """
         if hasattr(branch, "done"):
-            from millpond.tasks._steps.branches import caller_of  # noqa: PLC0415 - it loads asyncio
+            from millpond.tasks._steps.concurrency.branches import caller_of  # noqa: PLC0415 - it loads asyncio
 
             branch = caller_of(branch)
         previous, uses = self._users.get(name, (branch, 0))
@@ -40,7 +40,7 @@ class Numbering:
         self._users[name] = branch, self._uses
         if self._body_task is None or not (hasattr(branch, "done") and hasattr(previous, "done")):
             return previous is branch
-        from millpond.tasks._steps.branches import set_in  # noqa: PLC0415 - it loads asyncio
+        from millpond.tasks._steps.concurrency.branches import set_in  # noqa: PLC0415 - it loads asyncio
 
         follows = _seen.get().get(self, 0) >= uses and (previous is self._body_task or previous.done())
         set_in(self._body_task, _seen, {self: self._uses})

@@ -26,10 +26,8 @@ from msgspec.structs import replace
 
 from millpond._jobs.history import Entry, Expiry
 from millpond.tasks._raised import leaves_of
-from millpond.tasks._steps.order import rank_of
-from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.timers import Timer, Timers
-from millpond.tasks._steps.turns import (
+from millpond.tasks._steps.concurrency.timers import Timer, Timers
+from millpond.tasks._steps.concurrency.turns import (
     POLL_SECONDS,
     TIMER_RANK,
     StartHelper,
@@ -37,6 +35,8 @@ from millpond.tasks._steps.turns import (
     let_others_run,
     loop_time,
 )
+from millpond.tasks._steps.replay.order import rank_of
+from millpond.tasks._steps.stepper import Stepper
 
 SLACK_SECONDS: Final = 1.0
 """A later pass waits for a stored timer twice as long as the first pass did, and this much more."""

@@ -23,13 +23,13 @@ from millpond._platform.background import Tasks
 from millpond.tasks._raised import RunningStep, running_branch, running_step
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Overtaken
-from millpond.tasks._steps import branches
 from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran, step_timeout
-from millpond.tasks._steps.expiries import Expiries
+from millpond.tasks._steps.concurrency import branches
+from millpond.tasks._steps.concurrency.expiries import Expiries
+from millpond.tasks._steps.concurrency.suspension import Suspension, until_idle
+from millpond.tasks._steps.concurrency.threads import run_plain
+from millpond.tasks._steps.concurrency.turns import Turns, let_others_run, loop_time
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
-from millpond.tasks._steps.suspension import Suspension, until_idle
-from millpond.tasks._steps.threads import run_plain
-from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
 from millpond.wire.errors import MillpondError
 
 T = TypeVar("T")

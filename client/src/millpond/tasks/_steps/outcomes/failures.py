@@ -28,7 +28,7 @@ from millpond._jobs.history import Entry, final_of
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import BranchBlock, leaves_of, running_branch
 from millpond.tasks._rules.passes import Pass
-from millpond.tasks._steps.errors import what_is_not_kept
+from millpond.tasks._steps.outcomes.errors import what_is_not_kept
 
 WARNINGS_MAX: Final = 1000
 """How many warnings a process remembers, so that it gives each only once."""

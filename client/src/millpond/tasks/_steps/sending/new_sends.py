@@ -8,8 +8,8 @@ from typing import Final, NoReturn
 
 from millpond._jobs.history import Entry
 from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, StepCall
-from millpond.tasks._steps.paths import NO_FUNCTION
-from millpond.tasks._steps.sends import Note
+from millpond.tasks._steps.replay.paths import NO_FUNCTION
+from millpond.tasks._steps.sending.sends import Note
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stop
 from millpond.wire.errors import InvalidArguments
 

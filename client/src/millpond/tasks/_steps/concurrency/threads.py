@@ -19,7 +19,7 @@ from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_job, running_step
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran
-from millpond.tasks._steps.emitting import is_on_event_loop, running_task
+from millpond.tasks._steps.sending.emitting import is_on_event_loop, running_task
 from millpond.tasks._steps.stepper import Stepper
 
 T = TypeVar("T")
