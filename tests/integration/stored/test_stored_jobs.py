@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -10,16 +12,16 @@ from typing import Any
 import pytest
 
 from millpond import mirror
-from millpond.tasks import App, JobFailed
+from millpond.tasks import App, Job, JobFailed, current
 from millpond.testing import LocalCluster
 from tests.integration.mirror.pair import Pair
 from tests.integration.stored import shop
 from tests.integration.stored.archives import extracted
 from tests.integration.stored.make import RELEASES_OF
-from tests.support.history import RELEASED
-from tests.support.waiting import WAIT_SECONDS
+from tests.support.history import RELEASED, SOURCES, extract_source
+from tests.support.waiting import WAIT_SECONDS, until
 
-pytestmark = pytest.mark.parametrize("release", RELEASES_OF["jobs"])
+each_release = pytest.mark.parametrize("release", RELEASES_OF["jobs"])
 
 RESULTS = {
     "done": "greet",
@@ -60,7 +62,7 @@ async def finish_jobs(release: str, **place: Any) -> None:
             if RELEASED.index(release) >= RELEASED.index(FIRST_WITH_SENDS):
                 ran.clear()
                 await finish_jobs_with_sends(app)
-                assert ran == ["activate", "deliver", "resumed"]
+                assert ran == ["activate", "resumed"]
 
 
 async def finish_jobs_with_sends(app: App) -> None:
@@ -68,11 +70,19 @@ async def finish_jobs_with_sends(app: App) -> None:
     mail, _ = await app.job("sending").aresult(WAIT_SECONDS)
     assert await app.job(mail).aresult(WAIT_SECONDS) == "welcome"
     await app.job("changing").asignal("paid", "yes")
-    assert await app.job("changing").aresult(WAIT_SECONDS) == ["fill", "deliver"]
+    await until_stopped(app.job("changing"))
     for job in ("typed", "typed-without-a-set"):
         assert await app.job(job).aresult(WAIT_SECONDS) is True
     await asyncio.to_thread(app.resume, order="closed")
     assert await app.job("paused").aresult(WAIT_SECONDS) == "resumed"
+
+
+async def until_stopped(job: Job[Any]) -> None:
+    async def has_stopped() -> bool:
+        return (await job.ainfo()).waits_for == "release"
+
+    await until(has_stopped)
+    assert [error.type for error in (await job.ainfo()).errors][-1:] == ["InvalidArguments"]
 
 
 async def check_results(app: App) -> None:
@@ -99,12 +109,14 @@ async def check_ended_jobs(cursor: str, **place: Any) -> None:
         assert await output_of(app, "signalled", after=cursor) == ["ship"]
 
 
+@each_release
 async def test_the_jobs_in_a_directory_go_on(tmp_path: Path, release: str) -> None:
     cursors = extracted("jobs", release, tmp_path)
     await finish_jobs(release, directory=tmp_path / "app")
     await check_ended_jobs(cursors["directory"], directory=tmp_path / "app")
 
 
+@each_release
 async def test_a_standby_is_promoted_without_its_source_and_its_jobs_go_on(
     tmp_path: Path, release: str
 ) -> None:
@@ -115,6 +127,7 @@ async def test_a_standby_is_promoted_without_its_source_and_its_jobs_go_on(
         await check_ended_jobs(cursors["cluster"], bootstrap=standby.bootstrap)
 
 
+@each_release
 async def test_the_jobs_of_a_cluster_go_on_and_so_does_its_mirror(tmp_path: Path, release: str) -> None:
     cursors = extracted("jobs", release, tmp_path)
     async with (
@@ -131,3 +144,72 @@ async def test_the_jobs_of_a_cluster_go_on_and_so_does_its_mirror(tmp_path: Path
         await mirror.promote(west)
         assert (await west.admin.describe_topic("tasks.shop.state")).id == copied.id, "it was copied anew"
         await check_ended_jobs(cursors["cluster"], bootstrap=standby.bootstrap)
+
+
+async def stop_for_stored_change(tmp_path: Path) -> None:
+    extracted("jobs", FIRST_WITH_SENDS, tmp_path)
+    with closing(App(shop.NAME, timeout=WAIT_SECONDS, directory=tmp_path / "app")) as app:
+        shop.declare(app, lambda _: None, slow_seconds=0)
+        async with app.running():
+            job = app.job("changing")
+            await job.asignal("paid", "yes")
+            await until_stopped(job)
+            assert [step.name for step in (await job.ainfo()).steps] == ["fill", "paid"]
+
+
+FINISH_CHANGING = """
+import asyncio, runpy, sys
+from millpond.tasks import App
+
+async def finish():
+    shop = runpy.run_path(sys.argv[1])
+    app = App(shop["NAME"], directory=sys.argv[2])
+    shop["declare"](app, lambda _: None, slow_seconds=0)
+    async with app.running():
+        print(*await app.job("changing").aresult(float(sys.argv[3])))
+
+asyncio.run(finish())
+"""
+
+
+async def test_the_release_that_has_stored_a_change_finishes_the_stopped_job(tmp_path: Path) -> None:
+    extract_source(FIRST_WITH_SENDS, tmp_path)
+    await stop_for_stored_change(tmp_path)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
+    arguments = ["-P", "-c", FINISH_CHANGING, shop.__file__, str(tmp_path / "app"), str(WAIT_SECONDS)]
+    worker = await asyncio.create_subprocess_exec(
+        sys.executable, *arguments, env=environment, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await worker.communicate()
+    assert output.split() == [b"fill", b"deliver"]
+
+
+@pytest.mark.parametrize("remedy", ["declare", "retry"])
+async def test_a_job_that_has_stopped_for_a_stored_change_goes_on_as_its_error_says(
+    tmp_path: Path, remedy: str
+) -> None:
+    await stop_for_stored_change(tmp_path)
+    ran: list[str] = []
+
+    def act(name: str) -> list[str]:
+        ran.append(name)
+        return [name]
+
+    with closing(App(shop.NAME, timeout=WAIT_SECONDS, directory=tmp_path / "app")) as app:
+
+        @app.task(name="changing")
+        def changing() -> list[str]:
+            if remedy == "declare":
+                current().patched(old="fill", new="fill")
+            basket = current().step("fill", lambda: act("fill")) or []
+            current().wait("paid", str)
+            return basket + current().step("deliver", act, "deliver")
+
+        job = app.job("changing")
+        if remedy == "retry":
+            await job.acancel(force=True)
+            await job.aretry(from_step="fill")
+            await job.asignal("paid", "yes")
+        async with app.running():
+            result = await job.aresult(WAIT_SECONDS)
+    assert result == ran == (["deliver"] if remedy == "declare" else ["fill", "deliver"])

@@ -163,7 +163,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     marks: tuple[int, ...] = ()
     """For a call of another branch: checksums of its asyncio task, and of that task's ancestors."""
     changes: Raw = NULL
-    """For a function: what it has changed in the objects that it was given."""
+    """Only feature level 28 stores it: the function has changed an object that it got or captured."""
 
     @property
     def is_outcome(self) -> bool:
@@ -239,6 +239,8 @@ class JobHistory:
         self.failed_tries: dict[str, list[Entry]] = {}
         self.expiries: dict[str, list[Entry]] = {}
         """The `expired` entries of each step, which may have no other entry yet."""
+        self._has_changes = False
+        """Whether any entry has had `changes`."""
         self.generation = 0
         """How often the job was retried from a step, or has begun a new run."""
         self.run_number = 0
@@ -292,9 +294,10 @@ class JobHistory:
         """Apply an entry, if it counts."""
         if not self.takes(entry):
             return
-        # Feature level 28 has stored the shape of an entry with changes inside a list.
-        if entry.changes != NULL and (shape := bytes(entry.shape)).startswith(b"["):
-            entry = replace(entry, shape=Raw(shape[1:-1]))
+        if entry.changes != NULL:
+            self._has_changes = True
+            if (shape := bytes(entry.shape)).startswith(b"["):  # such an entry has its shape inside a list
+                entry = replace(entry, shape=Raw(shape[1:-1]))
         name = entry.name
         match entry.state:
             case "drop":
@@ -342,6 +345,19 @@ class JobHistory:
         tries = self.failed_tries.get(entry.name, [])
         if entry.error is not None and entry not in tries:
             self.failed_tries[entry.name] = [*tries, entry][-FAILED_TRIES_MAX:]
+
+    def changing_steps(self) -> list[str]:
+        """Return the steps whose stored `changes` a replay of feature level 28 would restore, in their order.
+        A step that runs again from its first try, or that a retry has dropped, has none.
+        """
+        if not self._has_changes:
+            return []
+
+        def has_changes(entry: Entry) -> bool:
+            wait = None if entry.is_outcome else self.waits.get(entry.name)
+            return entry.state != "tried" and any(it and it.changes != NULL for it in (entry, wait))
+
+        return [entry.name for entry in list(self.steps.values()) if has_changes(entry)]
 
     def names_from(self, first: str) -> list[str]:
         """Return the name of a step and of all later ones. A name that no step has, such as a signal's, comes

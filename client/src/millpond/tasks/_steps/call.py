@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeAlia
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._jobs.call import encode
+from millpond._jobs.call import NULL, encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
@@ -296,6 +296,8 @@ class StepCall:
 
     async def _repeat(self, known: Entry) -> Outcome:
         """Give the body a stored outcome again."""
+        if known.changes != NULL:
+            self.stepper.check_changes(self.name)
         self._turn = known.turn
         self.stepper.order.claim(known.turn)
         if known.cancellation is not None:
@@ -377,6 +379,8 @@ class StepCall:
                 await branch.settle_timeouts()
             if not (stepper.path.is_past_stored or is_added or self.name in self._rules.history.steps):
                 await self._keep_to_path()
+            is_stored_wait = waiting is not None and self.kind != "step"
+            stepper.check_changes(self.name if is_stored_wait else None)
             await self.continue_past(caught)
             return await anew(waiting)
         except BaseException as error:  # only a cancellation is noted, and all are re-raised

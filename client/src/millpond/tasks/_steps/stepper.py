@@ -371,6 +371,25 @@ class Stepper:
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
 
+    def check_changes(self, repeated: str | None = None) -> None:
+        """Stop the job if the body may depend on a stored change of an object, which no replay restores.
+
+        repeated: the stored step that the body is about to get. None: it is about to begin a new step, which
+            may share an object with any other.
+        """
+        names = self.path.undeclared_changes()
+        if not names or repeated not in (None, *names):
+            return
+        name = repeated or names[0]
+        reason = (
+            f"an earlier version of millpond has stored that its step {name!r} changed an object, and a "
+            "replay no longer restores such changes. Let a worker of that version finish the job. Or, if the "
+            f"body does not need that change, first call current().patched(old={name!r}, new={name!r}). "
+            "Otherwise let the step return what it changes, and call job.cancel(force=True) and "
+            f"job.retry(from_step={name!r}), which runs that step and all later ones again"
+        )
+        self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
+
     def check_path(self) -> None:
         """Stop the job if its body has taken another path than before, because a timeout has not expired
         again.

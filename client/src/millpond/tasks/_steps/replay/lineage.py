@@ -71,7 +71,7 @@ def _data_in(values: Iterable[Any], depth: int) -> list[object]:
     """Return the values that cannot change. Other objects, such as clients, differ between passes."""
     data: list[object] = []
     for value in islice(values, PARTS_MAX):
-        kind: type = type(value)
+        kind: Any = type(value)
         if issubclass(kind, _ATOMS):
             data.append(value)
         elif depth and issubclass(kind, dict | list | tuple | deque):

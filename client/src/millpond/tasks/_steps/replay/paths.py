@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterator
 from contextvars import ContextVar
 from functools import partial
+from itertools import takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -40,6 +41,8 @@ class Path:
         self._former: defaultdict[str, set[str]] = defaultdict(set)
         """For each declared name: its former names, and the empty string if it was added."""
         self._removed: set[str] = set()
+        self._kept: set[str] = set()
+        """The steps whose stored outcomes the body accepts without their stored changes."""
         self._patterns: set[str] = set()
         """The declared names that end with `*`."""
         self._unreached: defaultdict[int | None, list[Entry]] | None = None
@@ -59,8 +62,12 @@ class Path:
     # --- declared changes -------------------------------------------------------------------------------
 
     def declare(self, old: str, new: str) -> None:
-        """Note that a step was renamed, added (without `old`) or removed (without `new`)."""
-        if new:
+        """Note that a step was renamed, added (without `old`) or removed (without `new`). If both names
+        are the same, the body does not need the step's `Entry.changes`.
+        """
+        if old == new:
+            self._kept.add(old)
+        elif new:
             self._former[new].add(old)
         else:
             self._removed.add(old)
@@ -130,6 +137,14 @@ class Path:
         former = (old for names in list(self._former.values()) for old in names)
         return any(name == old or (old.endswith("*") and name.startswith(old[:-1])) for old in former)
 
+    def undeclared_changes(self) -> list[str]:
+        """Return the steps with stored changes on which the body may depend."""
+        return [
+            name
+            for name in self._rules.history.changing_steps()
+            if self._kept.isdisjoint(self._declared_as(name)) and not self._is_removed(name)
+        ]
+
     def take_removed(self) -> list[Entry]:
         """Return the stored calls that are declared as removed, if there is a new declaration."""
         if not self._has_new_removal:
@@ -166,6 +181,13 @@ class Path:
         if outcome.turn and not self.is_added(outcome.name):
             self.latest_turn = outcome.turn
             _position.set((self._mark, item, outcome.turn))
+
+    def former_positions(self, position: int, marks: tuple[int, ...]) -> list[int]:
+        """Return the further positions that a branch had here, after calls that are declared as removed."""
+        stored = list(self._rules.history.steps.values()) if self._removed else []
+        later = (it for it in stored if it.turn > position and it.marks == marks[: len(it.marks)])
+        in_order = sorted((it for it in later if not self.is_added(it.name)), key=attrgetter("turn"))
+        return [entry.turn for entry in takewhile(lambda it: self._is_removed(it.name), in_order)]
 
     @property
     def is_past_stored(self) -> bool:
