@@ -85,6 +85,12 @@ SEND_BUGS = {
         NEVER_STOPS, sends.Sends.once_for, "once.is_repeatable = note.is_repeatable", "pass"
     ),
     "a repeat gets a new ID": Mutant(SENT_ONCE, sends.Sends.once_for, "once.id = note.id", "pass"),
+    "a send is known only by its arguments": Mutant(
+        NEVER_STOPS, sends.Sends.claim_by_place, "if earlier is None:", "if True:"
+    ),
+    "a send with other arguments gets a new ID": Mutant(
+        SENT_ONCE, sends.Sends.claim_by_place, "return earlier", "return note"
+    ),
 }
 
 

@@ -23,7 +23,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hidden", action="store_true", help="hide the private names of asyncio from the SDK"
     )
-    parser.add_argument("--sends", action="store_true", help="bodies enqueue jobs outside steps")
+    parser.add_argument("--sends", action="store_true", help="bodies enqueue jobs, some with a random ID")
     parser.add_argument("--commit", help="test the SDK of this release, with the calls that it has")
 
 

@@ -9,12 +9,12 @@ bodies are cancelled gracefully at any moment, and then have to undo their steps
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
 from random import Random
 from typing import Any, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 from tests.sim.bodies.deploys import Deploy, random_deploy
@@ -28,6 +28,14 @@ class Colour(enum.Enum):
 class Receipt:
     cents: Decimal
     notes: Any = None
+
+
+@dataclass
+class Event:
+    """An ordinary event class, which makes its own ID."""
+
+    name: str
+    id: UUID = field(default_factory=uuid4)
 
 
 class Declined(Exception):
@@ -101,6 +109,8 @@ class Body(NamedTuple):
     """Whether the functions of all steps have the same name."""
     sends: dict[str, str] | None = None
     """The nodes before which the body enqueues a job without an ID, each with the method that does."""
+    varying: frozenset[str] = frozenset()
+    """Those sends whose argument differs in each pass. Each goes to a task of its own."""
 
 
 class _Generator:
@@ -285,7 +295,7 @@ def _with_sends(body, random):
         may_await = body.is_async and node.name not in in_races
         if random.random() < share:
             sends[node.name] = random.choice(["enqueue", "enqueue_many", *["aenqueue"] * 2 * may_await])
-    return body._replace(sends=sends)
+    return body._replace(sends=sends, varying=frozenset(name for name in sends if random.random() < 0.4))
 
 
 def _own_nodes(nodes):

@@ -87,6 +87,7 @@ def _judge(body, seed, faults, expected, counts):
     if not info.is_final:
         return ENDS, info.why
     counts["sends"] += len(outside.sent)
+    counts["sends whose arguments vary"] += len(body.varying.intersection(outside.sent))
     if wrong := {
         it: outside.delivered[it] for it in (*outside.sent, *outside.delivered) if outside.delivered[it] != 1
     }:

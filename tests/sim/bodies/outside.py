@@ -9,6 +9,8 @@ from contextvars import ContextVar
 from heapq import heappop, heappush
 from itertools import count
 
+from tests.sim.bodies.generate import Event
+
 TIE_SECONDS = 0.06
 """Rivals that end within this time may win in either order."""
 
@@ -115,6 +117,8 @@ class Outside:
         self.child = None
         self.letter = None
         """The task that the body enqueues. Plain Python has none."""
+        self.announcers = {}
+        """For each send whose argument varies: the task that gets it."""
         self.sent = {}
         """The job that each send has returned."""
         self.delivered = Counter()
@@ -175,7 +179,10 @@ class Outside:
         job_id = None
         if self.letter is not None:
             self.has_fresh_outcome |= self._send_tries[name] == 1  # so that a crash follows the next write
-            sent = getattr(self.letter, method)([(name,)] if method == "enqueue_many" else name)
+            task, argument = self.letter, name
+            if name in self.announcers:
+                task, argument = self.announcers[name], Event(name)
+            sent = getattr(task, method)([(argument,)] if method == "enqueue_many" else argument)
             is_sending.set(True)
             try:
                 job_id = (await sent if method == "aenqueue" else sent).id

@@ -16,7 +16,7 @@ from millpond.tasks import App, current
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
 from tests.sim.bodies.deploys import RENAMED
-from tests.sim.bodies.generate import forward_steps, nodes_in
+from tests.sim.bodies.generate import Event, forward_steps, nodes_in
 from tests.sim.bodies.interpret import Interpreter, at_once, is_cancellation, seen_of
 from tests.sim.bodies.outside import ONE_NAME, Dead, is_sending
 from tests.sim.bodies.plain import result_of_child
@@ -93,6 +93,13 @@ class World:
         @self.app.task(name="letter", retries=0)
         def letter(name: str) -> None:
             self.outside.delivered[name] += 1
+
+        def announce(event: Event) -> None:
+            self.outside.delivered[event.name] += 1
+
+        for name in sorted(self.body.varying):
+            task_name = f"announce_{name.replace(' ', '_')}"
+            self.outside.announcers[name] = self.app.task(name=task_name, retries=0)(announce)
 
         async def coroutine() -> list:
             try:

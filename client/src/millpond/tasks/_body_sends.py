@@ -63,7 +63,9 @@ def note_of_jobs(app: App | None, calls: Sequence[TaskCall], *, batch: str = "")
         return None
     target = f"a batch of {calls[0].task}" if batch else f"a job of {calls[0].task}"
     size_bytes = sum(len(call.arguments) for call in calls)
-    content = Content(target, size_bytes, partial(_digests_of_jobs, app, calls, bool(batch)))
+    content = Content(
+        target, size_bytes, partial(_digests_of_jobs, app, calls, bool(batch)), len(calls) if batch else 0
+    )
     return job._claim_send(content, batch or calls[0].id, calls[0].enqueued_ms)  # noqa: SLF001 - not for users
 
 

@@ -369,8 +369,15 @@ class JobCalls:
             UnknownJob: The job does not exist, or is no longer retained.
         """
         encoded, shape = sent_to_job(value)
-        send = partial(Jobs.send_message, job=id, channel=channel, value=encoded, shape=shape)
         noted = await abegin_message(id, channel, encoded, idempotency_key)
+        send = partial(
+            Jobs.send_message,
+            job=id,
+            channel=channel,
+            value=encoded,
+            shape=shape,
+            keeps_existing=noted.is_repeatable,
+        )
         key = noted.id if noted.is_repeatable else idempotency_key
         send = partial(send, request=self._jobs.port.new_id(), idempotency_key=key)
         return await yes_or_no(noted, send)(self._jobs)

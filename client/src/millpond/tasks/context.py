@@ -47,10 +47,11 @@ from millpond.tasks._steps.call import Branch, Outcome, StepCall
 from millpond.tasks._steps.concurrency.threads import ThreadBranch, blocking
 from millpond.tasks._steps.outcomes import results
 from millpond.tasks._steps.outcomes.failures import running_item
+from millpond.tasks._steps.replay.lineage import marks_of
 from millpond.tasks._steps.replay.numbering import Numbering
 from millpond.tasks._steps.sending.emitting import is_on_event_loop, running_task
-from millpond.tasks._steps.sending.new_sends import prepare_send
-from millpond.tasks._steps.sending.sends import Content, Note, Once, Sends
+from millpond.tasks._steps.sending.new_sends import match_by_place, prepare_send
+from millpond.tasks._steps.sending.sends import Content, Note, Once, Place, Sends
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.undoing import CONTINUE_AS
 from millpond.tasks._steps.waits import Until
@@ -326,16 +327,22 @@ class Current(StepCalls):
     def _claim_send(self, content: Content, new_id: str, now_ms: int) -> Note:
         """Return the note of a send without an ID, which the body is about to make."""
         sends = self._sent()
-        if self.stepper is None:
-            return sends.claim(content, new_id, now_ms, 0)
-        rules = self._loaded(self.stepper).rules
+        stepper = self.stepper
+        is_body_thread = threading.get_ident() == self._body_thread
+        marks = () if is_body_thread and running_task() is self._body_task else marks_of()
+        if stepper is None:
+            return sends.claim(content, new_id, now_ms, 0, marks)
+        rules = self._loaded(stepper).rules
         if rules.history.steps or rules.history.calls:
             sends.begin_steps(rules)
-        if self.stepper.has_refused:  # a clean-up does not take the place of the job's other sends
+        if stepper.has_refused:  # a clean-up does not take the place of the job's other sends
             content = content._replace(target=f"{content.target} after its cancellation")
-        is_body_thread = threading.get_ident() == self._body_thread
-        position = self.stepper.path.position(None if is_body_thread else running_item())
-        return sends.claim(content, new_id, now_ms, position)
+        position = stepper.path.position(None if is_body_thread else running_item())
+        note = sends.claim(content, new_id, now_ms, position, marks)
+        if sends.rules is None or stepper.has_ended:
+            return note
+        sender = Place(content.target, position, marks)
+        return match_by_place(stepper, sender, note, None if is_body_thread else ThreadBranch(stepper))
 
     def _begin_send(self, note: Note) -> Once:
         sends = self._sent()
@@ -531,6 +538,9 @@ class Current(StepCalls):
         Without this, a job that has run the earlier code stops before its next new step. Call it in the body,
         before the changed place, until those jobs have finished. A name that ends with `*` stands for all
         names with that prefix. A job that has begun a renamed step keeps the old name, even for a signal.
+
+        The same name as `old` and `new` declares that the body does not need what that step has changed in an
+        object. Only a job that has stopped for such a stored change asks for this.
 
         Args:
             old: The step's former name. Omit it for an added step, which then runs in every job that

@@ -493,6 +493,7 @@ class Job(Generic[R]):
             bytes_max=self._app.value_bytes_max,
             request=new_id(),
             idempotency_key=noted.id if noted.is_repeatable else key,
+            keeps_existing=noted.is_repeatable,
         )
         return yes_or_no(noted, self._doing(partial(send, sent=self._sent)))
 

@@ -102,7 +102,7 @@ def mail(app, mailed):
 
 @pytest.fixture
 def senders(app, mail, mailed):
-    """Each way to send the number 7. It returns what identifies the send."""
+    """Each way to send a number. It returns what identifies the send."""
     unique = app.task(name="unique", unique=True, keep=60)(lambda number: mailed.extend([number]))
 
     @app.task
@@ -114,14 +114,14 @@ def senders(app, mail, mailed):
 
     listener = inbox.enqueue()
     return {
-        "job": lambda: mail.enqueue(7).id,
-        "unique": lambda: unique.enqueue(7).id,
-        "debounce": lambda: mail.using(debounce=1).enqueue(7).id,
-        "batch": lambda: [job.id for job in mail.enqueue_many([(7,)])],
-        "unique batch": lambda: [job.id for job in unique.enqueue_many([(7,), (7,)])],
-        "callback": lambda: mail.enqueue_many([], then=mail.later(7)).then.id,
-        "prepared": lambda: [(prepared := mail.prepare(7)).id, app.send(prepared).id],
-        "message": lambda: listener.send_message("post", 7),
+        "job": lambda number=7: mail.enqueue(number).id,
+        "unique": lambda number=7: unique.enqueue(number).id,
+        "debounce": lambda number=7: mail.using(debounce=1).enqueue(number).id,
+        "batch": lambda number=7: [job.id for job in mail.enqueue_many([(number,)])],
+        "unique batch": lambda number=7: [job.id for job in unique.enqueue_many([(number,), (number,)])],
+        "callback": lambda number=7: mail.enqueue_many([], then=mail.later(number)).then.id,
+        "prepared": lambda number=7: [(prepared := mail.prepare(number)).id, app.send(prepared).id],
+        "message": lambda number=7: listener.send_message("post", number),
     }
 
 
@@ -160,9 +160,8 @@ def test_a_send_happens_once_although_its_pass_dies_right_after_it(app, millpond
     def order() -> None:
         current().step("charge", int)
         seen.append(senders[way]())
-        if len(seen) == 1:  # as after a crash, nothing more is stored
-            current().stepper.note_error(OSError())
-            raise Suspended
+        if len(seen) == 1:
+            die()
 
     job = order.enqueue()
     millpond_tasks.drain()
@@ -210,7 +209,7 @@ def test_a_plain_task_sends_in_each_attempt(app, millpond_tasks, mail, mailed):
     assert mailed == [1, 1]
 
 
-@pytest.mark.parametrize("change", ["argument", "added", "too many"])
+@pytest.mark.parametrize("change", ["arguments of two", "batch size", "added", "too many"])
 def test_a_send_that_may_be_a_repeat_stops_the_job_first(
     app, millpond_tasks, mail, mailed, *, monkeypatch, change
 ):
@@ -223,15 +222,117 @@ def test_a_send_that_may_be_a_repeat_stops_the_job_first(
         number = next(passes)
         if change != "too many":
             current().step("charge", int)
-        if number or change != "added":
-            mail.enqueue(number * (change == "argument"))
+        if change == "batch size":
+            mail.enqueue_many([(0,)] * (number + 1))
+        elif change == "arguments of two":
+            mail.enqueue(number)
+            mail.enqueue(number)
+        elif number or change != "added":
+            mail.enqueue(0)
         current().sleep("nap", 60)
 
     job = order.enqueue()
     for _ in range(2):
         millpond_tasks.drain()
         millpond_tasks.advance(60)
-    assert (job.info().waits_for, mailed) == ("release", [] if change == "added" else [0])
+    sent = {"added": [], "arguments of two": [0, 0]}.get(change, [0])
+    assert (job.info().waits_for, mailed) == ("release", sent)
+
+
+def die():
+    """End the pass as a crash does, so that nothing more is stored."""
+    current().stepper.note_error(OSError())
+    raise Suspended
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("end", ["wait", "wait, before the first step", "crash"])
+def test_a_single_send_is_known_by_its_place(app, millpond_tasks, senders, mailed, *, way, end):
+    seen = []
+
+    @app.task
+    def order() -> None:
+        if "before" not in end:
+            current().step("charge", int)
+        seen.append(senders[way](7 + len(seen)))
+        if end == "crash" and len(seen) == 1:
+            die()
+        current().sleep("nap", 5)
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    job.result()
+    millpond_tasks.drain()
+    assert (mailed, len(seen) > 1, seen) == ([7], True, seen[:1] * len(seen))
+
+
+@pytest.mark.parametrize("is_first_sent", [True, False])
+def test_a_loop_in_another_order_stops_the_job_and_doubles_nothing(
+    app, millpond_tasks, mail, mailed, *, monkeypatch, is_first_sent
+):
+    """Once either number may have been sent under the stored ID, the first order is no way out."""
+    orders, enqueue = [[1], [2, 1]], Jobs.enqueue
+
+    @app.task(retries=[1])
+    def notify() -> None:
+        current().step("charge", int)
+        for number in orders.pop(0) if orders else [1, 2]:
+            with suppress(ClusterUnavailable):
+                mail.enqueue(number)
+        die()
+
+    async def unavailable(*_args, **_options):
+        monkeypatch.setattr(Jobs, "enqueue", enqueue)
+        raise ClusterUnavailable(tried={})
+
+    job = notify.enqueue()
+    if not is_first_sent:
+        monkeypatch.setattr(Jobs, "enqueue", unavailable)
+    for _ in range(5):
+        millpond_tasks.drain()
+        millpond_tasks.advance(60)
+    assert (job.info().waits_for, orders, mailed) == ("release", [], [1 if is_first_sent else 2])
+
+
+@pytest.mark.parametrize("has_step_before", [True, False])
+def test_each_branch_and_each_step_has_its_own_place(app, millpond_tasks, mail, mailed, has_step_before):
+    passes = count()
+
+    async def notify(number, extra):
+        await mail.aenqueue(number + extra())
+        await current().astep(f"note {number}", int)
+        await mail.aenqueue(number + 10 + extra())
+
+    @app.task
+    async def order() -> None:
+        extra = 100 * next(passes)
+        if has_step_before:
+            await current().astep("charge", int)
+        await asyncio.gather(*(notify(it, lambda: extra) for it in ([2, 1] if extra else [1, 2])))
+        await current().asleep("nap", 5)
+
+    order.enqueue().result()
+    millpond_tasks.drain()
+    assert sorted(mailed) == [1, 2, 11, 12]
+
+
+def test_a_send_keeps_its_place_if_a_deploy_removes_the_step_before_it(app, millpond_tasks, mail, mailed):
+    passes = count()
+
+    @app.task(retries=[1])
+    def order() -> None:
+        current().step("charge", int)
+        if number := next(passes):
+            current().patched(old="check")
+        else:
+            current().step("check", int)
+        mail.enqueue(number)
+        if not number:
+            raise OSError
+
+    order.enqueue().result()
+    millpond_tasks.drain()
+    assert mailed == [0]
 
 
 def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, millpond_tasks, mail, mailed):
@@ -254,7 +355,7 @@ def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, mill
     assert sorted(mailed) == [0, 1, 2]
 
 
-@pytest.mark.parametrize(("varies", "waits_for", "sent"), [(False, "signal", [0, 1]), (True, "release", [0])])
+@pytest.mark.parametrize(("varies", "waits_for", "sent"), [(False, "signal", [0, 1]), (True, "signal", [0])])
 def test_an_added_step_that_delays_a_send_does_not_stop_that_of_another_branch(
     app, millpond_tasks, mail, mailed, *, varies, waits_for, sent
 ):

@@ -88,7 +88,7 @@ class Channels:
         sent = self._keys_beside(key).get(key)
         if sent is None:
             return None
-        if sent.value != _digest(message.value):
+        if sent.value != _digest(message.value) and not message.keeps_existing:
             reason = (
                 f"an earlier message with the idempotency key {message.idempotency_key!r} had another value"
             )

@@ -130,6 +130,8 @@ class Message(_Command, frozen=True):
     idempotency_key: str = ""
     call: TaskCall | None = None
     shape: Raw = NULL
+    keeps_existing: bool = False
+    """Whether an earlier message with the key stands for this one even if it had another value."""
 
 
 class Cancel(_Command, frozen=True):

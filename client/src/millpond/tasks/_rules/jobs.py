@@ -523,6 +523,7 @@ class Jobs:
         bytes_max: int = VALUE_BYTES_MAX,
         request: str,
         idempotency_key: str | None = None,
+        keeps_existing: bool = False,
         sent: TaskCall | None = None,
     ) -> bool:
         """Add a message to a channel. Returns False if an earlier call had its idempotency key. Raises
@@ -534,7 +535,9 @@ class Jobs:
         if len(value) > bytes_max:
             raise too_large(len(value), bytes_max)
         call = self._unfinished_unless_stored(sent)
-        command = Message(job, channel, Raw(value), request, idempotency_key or "", call, shape)
+        command = Message(
+            job, channel, Raw(value), request, idempotency_key or "", call, shape, keeps_existing
+        )
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Delivered), "any other answer is a refusal"
         return answer.is_new

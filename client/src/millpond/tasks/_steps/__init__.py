@@ -1,7 +1,8 @@
 """Runs the steps of a job, in the process of its body. `tasks._rules.passes` has what is stored about them.
 
-The promise is that a body sees what it would see in one uninterrupted run, or its job stops and says why
-(rule J11). `context.Current` offers the calls, and `body` begins and ends each pass.
+A step's only output is its result. A body that keeps to that, and has its effects in steps, sees what it
+would see in one uninterrupted run, or its job stops and says why (rule J11).
+`context.Current` offers the calls, and `body` begins and ends each pass.
 
 The terms of this package:
 

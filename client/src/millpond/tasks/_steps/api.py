@@ -126,8 +126,9 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        What the function changes in the objects that it gets or captures is stored too, and a replay restores
-        it. A database transaction around the step fails the job.
+        The result is the step's only output, so return what you change: a replay does not repeat what the
+        function has done to its arguments or to other objects. A transaction around the step fails the job
+        if it is Django's, or that of a SQLAlchemy session or connection among the arguments.
 
         In a coroutine, use `astep`, which runs plain functions in threads, up to 32 concurrently per job.
 
@@ -181,8 +182,9 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        What the function changes in the objects that it gets or captures is stored too, and a replay restores
-        it. A database transaction around the step fails the job.
+        The result is the step's only output, so return what you change: a replay does not repeat what the
+        function has done to its arguments or to other objects. A transaction around the step fails the job
+        if it is Django's, or that of a SQLAlchemy session or connection among the arguments.
 
         Args:
             name: The name under which the outcome is stored. It must be unique within the job.

@@ -1,19 +1,43 @@
-"""Prepares a send without an ID in a job that has steps (rule J11). Like a new step, it has to keep to the
+"""Decides about a send without an ID that equals no stored one, in a job that has steps (rule J11).
+
+It may be a stored send whose arguments vary. Otherwise it is new. Like a new step, it then has to keep to the
 stored path, and all that it depends on is stored first.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NoReturn
 
 from millpond._jobs.history import Entry
-from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, StepCall
+from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Branch, StepCall
+from millpond.tasks._steps.concurrency.threads import blocking
 from millpond.tasks._steps.replay.paths import NO_FUNCTION
-from millpond.tasks._steps.sending.sends import Note
-from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stop
+from millpond.tasks._steps.sending.sends import Note, Place
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.wire.errors import InvalidArguments
 
 _NO_STEP: Final = Entry("", "calls", 0)
+
+
+def match_by_place(stepper: Stepper, place: Place, note: Note, thread: Branch | None) -> Note:
+    """Return the stored note for a send that has matched none by its arguments, if its place has just one.
+    Otherwise return `note`. Raises Suspended.
+
+    thread: the calling thread, unless it is the body's own. Nothing tells threads apart, so it first lets the
+        others repeat their sends.
+    """
+    sends = stepper.environment.sends
+    if sends.is_new(note):
+        former = stepper.path.former_positions(place.position, place.marks)
+        if thread is not None:
+            blocking(_let_others_send(stepper, thread, lambda: bool(sends.sole_unmatched(note, former))))
+        if (earlier := sends.claim_by_place(note, former)) is not note:
+            return earlier
+    if sends.contradicts_match(place, note):
+        _stop(stepper, note, "an earlier pass has sent just one here, and these may come in another order")
+    return note
 
 
 async def prepare_send(call: StepCall, note: Note) -> None:
@@ -23,11 +47,14 @@ async def prepare_send(call: StepCall, note: Note) -> None:
     caught = stepper.failures.held_names()
     stepper.check()  # a `finally` block sends only in the pass in which its `try` block really ends
     if sends.is_new(note):
-        note.marks = call.marks
         position = stepper.path.position(call.branch.item)
         if call.branch.is_body and (ahead := stepper.skipped_by_body(position, NO_FUNCTION)):
-            _stop(call, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
-        await _let_others_send(call, note)
+            _stop(stepper, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
+        former = stepper.path.former_positions(note.position, note.marks)
+        may_be_repeat = partial(sends.may_replace_stored, note, former, stepper.path.delayed_branches)
+        await _let_others_send(stepper, call.branch, may_be_repeat)
+        if may_be_repeat():
+            _stop(stepper, note, "an earlier pass has made sends with other arguments in its place")
         stepper.has_news = True
     await call.continue_past(caught)
     note.is_repeatable = True
@@ -36,26 +63,22 @@ async def prepare_send(call: StepCall, note: Note) -> None:
     call.branch.raise_cancellation()
 
 
-async def _let_others_send(call: StepCall, note: Note) -> None:
+async def _let_others_send(stepper: Stepper, branch: Branch, has_unmatched: Callable[[], bool]) -> None:
     """Wait until other branches have repeated their sends to the same target from the same place."""
-    stepper = call.stepper
-    sends = stepper.environment.sends
     quiet_s = 0.0
-    while sends.may_replace_stored(note, stepper.path.delayed_branches):
+    while has_unmatched():
         if quiet_s > stepper.bounded_keep_open_s(BRANCH_SECONDS):
             break
-        others = await call.branch.pause_for_others(_NO_STEP, quiet_s)
+        others = await branch.pause_for_others(_NO_STEP, quiet_s)
         stepper.check()
         quiet_s += CATCH_UP_POLL_SECONDS
         if others == "idle":
             break
-    if sends.may_replace_stored(note, stepper.path.delayed_branches):
-        _stop(call, note, "an earlier pass has sent one with other arguments in its place")
 
 
-def _stop(call: StepCall, note: Note, why: str) -> NoReturn:
+def _stop(stepper: Stepper, note: Note, why: str) -> NoReturn:
     reason = (
         f"the body is about to send {note.target}, but {why}. Compute whatever varies in a step. To send it "
         "anyway, pass an ID that is the same in each pass: using(id=…), or idempotency_key= for a message"
     )
-    call.stepper.end(Stop("unfit", InvalidArguments(task=call.stepper.call.task, reason=reason)))
+    stepper.end(Stop("unfit", InvalidArguments(task=stepper.call.task, reason=reason)))

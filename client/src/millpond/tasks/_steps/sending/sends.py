@@ -1,6 +1,7 @@
 """Notes what a body sends outside steps, so that no pass repeats it (rule J11).
 
-A send without an ID is known by its target, its arguments and its place among equal sends. Once the job has
+A send without an ID is known by its target, its arguments and its place among equal sends. If its arguments
+are new, it is known by its `Place` alone, provided that just one send is stored there. Once the job has
 steps, the ID that it gets is stored before it is sent, so a repeat after a crash changes nothing. Until then
 the job may be a plain one, and its sends are only noted in memory.
 
@@ -34,6 +35,10 @@ _NOTE_BYTES: Final = 400
 _REASON_CHARACTERS_MAX: Final = 400
 _NOTES_PER_ENTRY: Final = 250
 """So many fit a chunk even with the longest IDs and reasons."""
+_VARIES: Final = "varies"
+"""The digest of a send that was tried with different arguments, of which any may have taken effect. It equals
+no other digest, so only its place can match such a send.
+"""
 
 _NamedNote = tuple[str, str, bool | None]
 """The digest of a send with an ID, then its job and `is_new`, or the reason for its rejection and None."""
@@ -47,6 +52,16 @@ class Content(NamedTuple):
     size_bytes: int
     digests: Callable[[], Sequence[str]]
     """Returns its digest, and those under earlier names of its task. A plain job never pays for that."""
+    members: int = 0
+    """For a batch: how many jobs it has."""
+
+
+class Place(NamedTuple):
+    """The sends of one branch to one target, between two of that branch's steps."""
+
+    target: str
+    position: int
+    marks: tuple[int, ...]
 
 
 class Note(Struct, omit_defaults=True):
@@ -65,6 +80,12 @@ class Note(Struct, omit_defaults=True):
     """As in `_NamedNote`. None: the send may not have taken effect."""
     marks: tuple[int, ...] = ()
     """The `lineage` of its branch."""
+    members: int = 0
+    """As in `Content`. Feature level 28 does not store it."""
+
+    @property
+    def place(self) -> Place:
+        return Place(self.target, self.position, self.marks)
 
 
 _decode_notes: Final = json.Decoder(list[Note]).decode
@@ -134,6 +155,11 @@ class Sends:
         """By their digests: the notes of earlier passes that no send of this pass has matched."""
         self._unclaimed_at = defaultdict[tuple[str, int], dict[str, Note]](dict)
         """The same, by their targets and positions, and then by their IDs."""
+        self._stored_at = defaultdict[Place, list[Note]](list)
+        self._taken_places: set[Place] = set()
+        """The places at which this pass has taken a send with other arguments for the stored one."""
+        self._replaced: set[tuple[str, int, str]] = set()
+        """The target, the position and the digest of each such stored send."""
         self._at_pause: list[Callable[[], None]] = []
         self._indexes: dict[str, int] = {}
         """For each name of entries: the index of the next one."""
@@ -156,6 +182,7 @@ class Sends:
                 self._stored_ids.add(note.id)
                 self._unclaimed.setdefault(note.digest, deque()).append(note)
                 self._unclaimed_at[note.target, note.position][note.id] = note
+                self._stored_at[note.place].append(note)
             for note, content in self._early:
                 note.digest = content.digests()[0]
             # No send matches a note without a digest.
@@ -164,9 +191,11 @@ class Sends:
             self._store(rules, notes, 0)
             self.rules = rules
 
-    def claim(self, content: Content, new_id: str, now_ms: int, position: int) -> Note:
-        """Return the note of an earlier pass for this send, or else a new one."""
-        note = Note(new_id, now_ms, content.target, position)
+    def claim(
+        self, content: Content, new_id: str, now_ms: int, position: int, marks: tuple[int, ...]
+    ) -> Note:
+        """Return the note of an earlier pass for an equal send, or else a new one."""
+        note = Note(new_id, now_ms, content.target, position, marks=marks, members=content.members)
         with self._lock:
             if self.rules is None:
                 self._early_bytes += content.size_bytes + _NOTE_BYTES
@@ -184,6 +213,39 @@ class Sends:
         note.digest = digests[0]
         return note
 
+    def sole_unmatched(self, note: Note, former_positions: list[int]) -> Note | None:
+        """Return the stored send at the place of a new one, if it is the only one there, and is unmatched."""
+        places = [note.place._replace(position=it) for it in (note.position, *former_positions)]
+        with self._lock:
+            stored = [earlier for place in places for earlier in self._stored_at.get(place, ())]
+            if len(stored) != 1:
+                return None
+            (earlier,) = stored
+            is_unmatched = earlier.id in self._unclaimed_at[earlier.target, earlier.position]
+        # The members of a batch of another size would have no jobs.
+        return earlier if is_unmatched and earlier.digest and earlier.members == note.members else None
+
+    def claim_by_place(self, note: Note, former_positions: list[int]) -> Note:
+        """Return the note that `sole_unmatched` finds for a new send, or else the send's own."""
+        with self._lock:
+            earlier = self.sole_unmatched(note, former_positions)
+            if earlier is None:
+                return note
+            self._unclaimed[earlier.digest].remove(earlier)
+            del self._unclaimed_at[earlier.target, earlier.position][earlier.id]
+            self._taken_places.add(note.place)
+            self._replaced.add((note.target, note.position, earlier.digest))
+            if earlier.answer is None:  # it is sent again
+                earlier.digest = _VARIES
+            return earlier
+
+    def contradicts_match(self, place: Place, note: Note) -> bool:
+        """Whether a send shows that `claim_by_place` may have been wrong: it follows at the same place, or
+        another branch has the arguments of the stored send.
+        """
+        has_stored_arguments = (place.target, place.position, note.digest) in self._replaced
+        return place in self._taken_places or (has_stored_arguments and self.is_new(note))
+
     def keep_prepared(self, note: Note) -> None:
         """Give a prepared job the same ID in later passes, whenever it is sent."""
         if self.rules is not None or self._early_bytes <= EARLY_BYTES_MAX:
@@ -194,13 +256,15 @@ class Sends:
     def is_new(self, note: Note) -> bool:
         return note.id not in self._stored_ids
 
-    def may_replace_stored(self, note: Note, delayed_branches: set[int]) -> bool:
+    def may_replace_stored(self, note: Note, former_positions: list[int], delayed_branches: set[int]) -> bool:
         """Whether an earlier pass has sent something else to the same target at the same place. The sends of
         other branches do not count if an added call has delayed those.
         """
         others = delayed_branches.difference(note.marks)
         with self._lock:
-            unmatched = self._unclaimed_at[note.target, note.position].values()
+            former = (it for at in former_positions for it in self._unclaimed_at[note.target, at].values())
+            unmatched = [*self._unclaimed_at[note.target, note.position].values()]
+            unmatched += (it for it in former if it.marks == note.marks)
             return any(others.isdisjoint(it.marks) for it in unmatched)
 
     def store(self, note: Note) -> None:
