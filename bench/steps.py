@@ -1,4 +1,4 @@
-"""Jobs with steps: beside DBOS and Temporal, resumed after many steps, and while many sleep.
+"""Jobs with steps: beside DBOS and Temporal, their CPU time, resumed after many steps, and while many sleep.
 
 Each system has one server with its data on the disk, and one Python process that is caller and worker. A step
 is a coroutine that returns its argument.
@@ -31,6 +31,8 @@ from millpond.testing import LocalCluster
 STEPS: Final = 10
 AT_ONCE: Final = 50
 SECONDS: Final = 8.0
+COST_JOBS: Final = 10
+COST_STEPS: Final = 100
 WAIT_SECONDS: Final = 600.0
 
 RunJob = Callable[[], Awaitable[object]]
@@ -178,6 +180,38 @@ def peers(_options: argparse.Namespace) -> None:
             process.join()
 
 
+async def _cost(app: App, row_count: int) -> None:
+    rows = [{"id": at, "address": f"reader{at}@example.org"} for at in range(row_count)]
+
+    async def count(given: list[object]) -> int:
+        return len(given)
+
+    @app.task
+    async def job(size: int) -> None:
+        given: list[object] = list(rows[:size])
+        for at in range(COST_STEPS):
+            await current().astep(str(at), count, given)
+
+    async def cpu_seconds_per_step(size: int) -> float:
+        began = time.process_time()
+        await (await job.aenqueue_many([(size,)] * COST_JOBS)).aresults(WAIT_SECONDS)
+        return (time.process_time() - began) / (COST_JOBS * COST_STEPS)
+
+    async with app.running(concurrency=COST_JOBS):
+        await cpu_seconds_per_step(0)
+        pairs = [[await cpu_seconds_per_step(size) for size in (0, row_count)] for _ in range(3)]
+    empty, full = map(median, zip(*pairs, strict=True))
+    print(
+        f"{1 / empty:,.0f} steps per second of the worker's CPU time; "
+        f"a step that gets {row_count:,} rows costs {full / empty:.2f} times as much as one that gets none"
+    )
+
+
+def cost(options: argparse.Namespace) -> None:
+    with new_app() as app:
+        asyncio.run(_cost(app, options.rows))
+
+
 async def _resumed(app: App) -> None:
     has_run = asyncio.Event()
 
@@ -246,10 +280,11 @@ def sleeping(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    sections = {each.__name__: each for each in (peers, resumed, sleeping)}
+    sections = {each.__name__: each for each in (peers, cost, resumed, sleeping)}
     parser = argparse.ArgumentParser(prog="python -m bench.steps", description=__doc__)
     parser.add_argument("--only", choices=sections, nargs="+", default=list(sections))
     parser.add_argument("--sleepers", type=int, default=100_000)
+    parser.add_argument("--rows", type=int, default=20_000, help="the size of an argument in `cost`")
     options = parser.parse_args()
     for name in options.only:
         sections[name](options)
