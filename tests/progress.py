@@ -70,6 +70,8 @@ class Recorder:
         self._command = command
         self._tests_left: Counter[str] = Counter()
         self._failures: Counter[str] = Counter()
+        self._left_out: set[str] = set()
+        """The files with a planted bug that has not run. A fix may make it run."""
         """Both are counts by file."""
         self._running: set[str] = set()
         self._running_path = Path(f"{prefix}.running.{command}")
@@ -105,6 +107,8 @@ class Recorder:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
             self._record_failure(report)
+        if report.skipped and "planted" in report.keywords:
+            self._left_out.add(_file_of(report.nodeid))
         if report.when in ("setup", "call"):
             return
         # The test has been torn down, or its worker has crashed.
@@ -112,7 +116,7 @@ class Recorder:
         self._running.discard(report.nodeid)
         self._write_running()
         self._tests_left[file] -= 1
-        if self._tests_left[file] == 0 and file not in self._failures:
+        if self._tests_left[file] == 0 and file not in self._failures and file not in self._left_out:
             self._append("passed", [f"{self._command} {file}"])
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:

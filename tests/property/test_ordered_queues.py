@@ -114,11 +114,12 @@ def test_a_message_that_expires_during_its_delay_frees_its_key(whose):
     play(story, brokers=1, voters=1)
 
 
-def test_a_message_that_waits_for_a_token_keeps_its_place_and_holds_up_no_other_key():
+@pytest.mark.parametrize("rate", [2, 0.2], ids=["short waits", "waits that an unordered queue defers"])
+def test_a_message_that_waits_for_a_token_keeps_its_place_and_holds_up_no_other_key(rate):
     done = []
 
     async def handle(message):
-        if message.key != b"rated" or message.take_token(2, message.key):
+        if message.key != b"rated" or message.take_token(rate, message.key):
             done.append(message.offset)
 
     async def story(_world, client):
@@ -128,7 +129,7 @@ def test_a_message_that_waits_for_a_token_keeps_its_place_and_holds_up_no_other_
             await asyncio.sleep(2)
             assert 19 in done
             assert 9 not in done
-            await within(10, lambda: 9 in done)
+            await within(20 / rate, lambda: 9 in done)
 
     play(story, brokers=1, voters=1)
     assert [offset for offset in done if offset < 10] == [*range(10)]

@@ -77,8 +77,8 @@ class InOrder(Deferring):
         """Whether the next new record stays in the log until the next tick; see PATIENCE_MS."""
         self._next_round = 0
         """The value of `ByKey.taken` from which on more keys are woken."""
-        self._offer_or_defer_ms = 0
-        """When to go on with the wanted keys that the last tick has left; 0: no tick is needed for that."""
+        self._continue_ms = 0
+        """When to continue with the wanted keys that the last tick has left; 0: no tick is needed for that."""
 
     def share_among(self, partitions: int, handlers: int) -> None:
         self._handlers = handlers
@@ -337,13 +337,13 @@ class InOrder(Deferring):
         if not self._windows.by_key or self._patient_until_ms > now_ms + PATIENCE_MS:  # the clock may go back
             self._patient_until_ms = now_ms + PATIENCE_MS
         self._awaits_room = False
-        self._offer_or_defer_ms = 0
+        self._continue_ms = 0
         self._pace.tick(now_ms)
         super().tick(now, now_ms, held=held, open_max=open_max)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
 
-    def _defer_paused_windows(self) -> None:
+    def _defer_paused_wait_lists(self) -> None:
         """A record that waits for a token stays open, and so keeps its place in its key's order."""
         self._parked.resumed.clear()
 
@@ -396,11 +396,11 @@ class InOrder(Deferring):
         self._next_round = self._by_key.taken + woken_keys + min(woken_keys, len(self._by_key.offered))
         has_more_to_try = bool(wanted) and room > 0
         if has_more_to_try and not woken_keys:  # no step follows that would bring the next tick
-            self._offer_or_defer_ms = now_ms + 1
+            self._continue_ms = now_ms + 1
 
     @property
     def tick_ms(self) -> int | None:
-        times = [self._offer_or_defer_ms or super().tick_ms]
+        times = [self._continue_ms or super().tick_ms]
         if self._windows.by_key and self._by_key.now_ms < self._patient_until_ms:
             times.append(self._patient_until_ms)
         return min(filter(None, times), default=None)
