@@ -89,7 +89,7 @@ SEND_BUGS = {
         NEVER_STOPS, sends.Sends.claim_by_place, "if earlier is None:", "if True:"
     ),
     "a send with other arguments gets a new ID": Mutant(
-        SENT_ONCE, sends.Sends.claim_by_place, "return earlier", "return note"
+        SENT_ONCE, new_sends.match_by_place, "return earlier", "return note"
     ),
 }
 
