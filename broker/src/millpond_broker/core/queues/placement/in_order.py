@@ -78,7 +78,7 @@ class InOrder(Deferring):
         self._next_round = 0
         """The value of `ByKey.taken` from which on more keys are woken."""
         self._continue_ms = 0
-        """When to continue with the wanted keys that the last tick has left; 0: no tick is needed for that."""
+        """When to continue with the wanted keys that the last tick has left; 0: that needs no tick."""
 
     def share_among(self, partitions: int, handlers: int) -> None:
         self._handlers = handlers
