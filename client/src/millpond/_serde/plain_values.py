@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from datetime import UTC, date, datetime
+from datetime import UTC
 from decimal import Decimal
 from enum import Enum
 from keyword import iskeyword
 from typing import Any, Final
+
+from millpond.wire.time_subclasses import TIME_CLASSES
 
 _NEVER: Final = "False"
 _REPLACING: Final = "(x := "
@@ -77,7 +79,9 @@ class PlainTests:
 
     def __init__(self, schema_of: Callable[[type], Any]) -> None:
         self._schema_of = schema_of
-        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime, "Decimal": Decimal}
+        self._globals: dict[str, Any] = {kind.__name__: kind for kind in (*TIME_CLASSES, Decimal)} | {
+            "UTC": UTC
+        }
         self._bodies: dict[str, list[str]] = {}
         """The statements behind the condition of each class. Loops inline them, to save a call per item."""
         self._definitions: dict[str, Any] = {}

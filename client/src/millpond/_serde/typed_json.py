@@ -67,7 +67,7 @@ from millpond._serde.value_changes import (
     other_member,
 )
 from millpond.wire.errors import InvalidRecord
-from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time, stands_for_base, time_base
 
 if TYPE_CHECKING:
     from millpond._serde.older_records import OlderRecords
@@ -549,7 +549,7 @@ def _has_fields(kind: object) -> bool:
 
 def _has_hook(kind: object) -> bool:
     """Whether our hooks convert a class that msgspec does not know."""
-    return kind is object or is_pydantic(kind) or is_numpy(kind)
+    return kind is object or is_pydantic(kind) or is_numpy(kind) or stands_for_base(kind)
 
 
 def _are_equal(read: object, sent: object) -> bool:
@@ -656,6 +656,8 @@ def _decode_nested(kind: type, parsed: object) -> object:
 
     if is_numpy(kind):
         return from_plain(kind, parsed)
+    if stands_for_base(kind):
+        return msgspec.convert(parsed, time_base(kind))
     # The value is encoded again, because a strict model accepts a text for a time only from JSON, and not
     # from parsed values.
     return parsed if kind is object else _converter(kind)._read(msgspec.json.encode(parsed))  # noqa: SLF001 - of this module

@@ -35,6 +35,16 @@ _SETS: Final = (set, frozenset)
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 
 
+def _unpacked(hint: Any) -> Any:
+    """Return the `T` of `Unpack[T]` or `*T`, and None for any other annotation."""
+    if getattr(hint, "__unpacked__", False):
+        return typing.get_origin(hint)[typing.get_args(hint)]
+    if getattr(typing.get_origin(hint), "_name", "") != "Unpack":  # typing_extensions may have its own
+        return None
+    (whole,) = typing.get_args(hint)
+    return list[Any] if isinstance(whole, typing.TypeVarTuple) else whole
+
+
 class Signature:
     """The parameters and the result of a function. Raises TypeError if one of them cannot be JSON."""
 
@@ -61,9 +71,16 @@ class Signature:
         hints = adapt(hints)
         self._hints: dict[str, Any] = {}
         """The type of each parameter's stored value."""
+        self._unpacked: dict[str, Any] = {}
+        """The empty value of each `*args` or `**kwargs` whose annotation describes all its items together."""
         for name, parameter in self._signature.parameters.items():
             hint = hints.get(name, Any)
-            if parameter.kind is parameter.VAR_POSITIONAL:
+            if isinstance(hint, typing.ParamSpecArgs | typing.ParamSpecKwargs):
+                hint = Any
+            if (whole := _unpacked(hint)) is not None:
+                hint = whole
+                self._unpacked[name] = () if parameter.kind is parameter.VAR_POSITIONAL else {}
+            elif parameter.kind is parameter.VAR_POSITIONAL:
                 hint = list[hint]  # type: ignore[valid-type] # made at run time
             elif parameter.kind is parameter.VAR_KEYWORD:
                 hint = dict[str, hint]  # type: ignore[valid-type] # as above
@@ -132,6 +149,7 @@ class Signature:
             given = dict(zip(self._hints, args, strict=True))  # as `bound` would, in a fifth of the time
         else:
             given = self.bound(args, kwargs).arguments
+            given |= {name: empty for name, empty in self._unpacked.items() if name not in given}
         values: dict[str, Raw] = {}
         shapes: dict[str, Shape] = {}
         for name, value in given.items():

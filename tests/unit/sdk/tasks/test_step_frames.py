@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from millpond.tasks import App, InvalidArguments, JobFailed, current
+from millpond.tasks._values import classes
 
 pd = pytest.importorskip("pandas")
 
@@ -30,6 +31,21 @@ def sales():
     )
 
 
+def in_arrow():
+    arrow = pytest.importorskip("pyarrow")
+    columns = {
+        "number": [1, None, 2**62 + 1],
+        "text": ["a", "b", None],
+        "day": [date(2026, 1, 2), None, date(2026, 1, 3)],
+        "at": arrow.array([1, None, 3], arrow.timestamp("ns", "UTC")),
+        "price": [Decimal("1.10"), None, Decimal(2)],
+        "tags": [["x"], [], None],
+        "address": [{"zip": 1}, None, {"zip": 2}],
+        "kind": arrow.array(["s", "l", "s"]).dictionary_encode(),
+    }
+    return arrow.table(columns).to_pandas(types_mapper=pd.ArrowDtype)
+
+
 FRAMES = {
     "dtypes": sales,
     "filtered": lambda: sales().iloc[[2, 0, 1]],
@@ -38,6 +54,20 @@ FRAMES = {
     "grouped": lambda: sales().groupby(["shop", "paid"]).agg({"small": ["min", "max"]}),
     "equal labels": lambda: pd.DataFrame([[1, "a"], [2, "b"]], index=[7, 7], columns=["x", "x"]),
     "series": lambda: pd.Series([1.5, 2.5], pd.date_range("2026-01-01", periods=2), name="level"),
+    "by month": lambda: pd.Series([1, 2], pd.period_range("2026-01", periods=2, freq="M")),
+    "months as columns": lambda: pd.DataFrame(
+        [[1, 2]], columns=pd.period_range("2026Q1", periods=2, freq="Q")
+    ),
+    "periods": lambda: pd.DataFrame({"week": pd.PeriodIndex(["2026-01-05", None], freq="W")}),
+    "bins": lambda: sales().assign(bin=pd.cut(sales()["small"], [1, 2, 10])),
+    "by bin": lambda: pd.cut(pd.Series([1.5, 7]), [0, 5, 10]).value_counts(),
+    "intervals": lambda: pd.DataFrame(
+        {"span": pd.arrays.IntervalArray.from_tuples([(0.5, float("inf")), None], closed="left")},
+        pd.interval_range(pd.Timestamp("2026-01-01", tz="Asia/Tokyo"), periods=2),
+    ),
+    "arrow": lambda: in_arrow().iloc[1:],
+    "arrow index": lambda: in_arrow().set_index(["text", "day"]),
+    "converted to arrow": lambda: sales().iloc[:, :8].convert_dtypes(dtype_backend="pyarrow"),
 }
 
 
@@ -95,6 +125,40 @@ def test_a_frame_that_would_change_stops_only_the_job_that_uses_it(app, make):
     with pytest.raises(JobFailed) as failure:
         count.enqueue(True).result()
     assert failure.value.type == "InvalidRecord"
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+def test_frames_that_cannot_fit_are_rejected_before_they_are_encoded(app, monkeypatch, in_step):
+    encoded = []
+    monkeypatch.setattr(classes, "frame_parts", encoded.append)
+
+    def load() -> dict[str, Any]:
+        return {"rows": pd.DataFrame({"number": range(5_000_000)})}
+
+    @app.task
+    def report():
+        return len(current().step("load", load)) if in_step else load()
+
+    with pytest.raises(JobFailed, match=r"\(5000000, 1\)") as failure:
+        report.enqueue().result()
+    assert (failure.value.type, encoded) == ("InvalidRecord", [])
+
+
+@pytest.mark.parametrize(
+    ("make", "name"),
+    [
+        (lambda: pd.Series([pd.Period("2026-01"), 1]), "Period"),
+        (lambda: pd.Series(pd.arrays.SparseArray([1, 7], fill_value=7)), "Sparse"),
+    ],
+)
+def test_the_error_names_the_type_that_cannot_be_stored(app, make, name):
+    @app.task
+    def report() -> int:
+        return len(current().step("load", make))
+
+    with pytest.raises(JobFailed) as failure:
+        report.enqueue().result()
+    assert name in failure.value.message
 
 
 def test_a_sender_cannot_pass_a_frame(app):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections import Counter, OrderedDict
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -17,16 +16,17 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import force_setattr
 
 from millpond._platform.deferred_imports import importing
+from millpond._serde.arrays import is_numpy
 from millpond._serde.fields import is_base_model
 from millpond._serde.models import is_model, is_pydantic
 from millpond._serde.strings import is_string_like, is_url
 from millpond._serde.typed_json import encode_for_job
 from millpond.tasks._values.annotations import converter_of
-from millpond.tasks._values.frames import frame_parts, is_frame
+from millpond.tasks._values.frames import frame_parts, is_frame, least_bytes
 from millpond.tasks._values.handles import BATCH, JOB, stored_handle
-from millpond.wire.time_subclasses import plain_time
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
-_FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
+_FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, *TIME_CLASSES, bytes, bytearray)
 """msgspec makes these types from their JSON form."""
 FROM_PLAIN: Final[tuple[type, ...]] = (tuple, set, frozenset, Counter, OrderedDict, Fraction, Path)
 """Calling these types makes them from their JSON form."""
@@ -47,6 +47,10 @@ _FORMER_MODULES: Final = {
 
 class Unstorable(Exception):
     """A value would not come back from JSON as it is."""
+
+
+class TooLarge(Unstorable):
+    """A value has more cells than can fit its limit."""
 
 
 class ClassMissing(LookupError):
@@ -136,6 +140,24 @@ def _encode_other(value: object) -> object:
 
 
 encode_any: Final = json.Encoder(enc_hook=_encode_other).encode
+
+
+def encode_within(value: object, bytes_max: int) -> bytes:
+    """As `encode_any`, but raises TooLarge before it encodes data frames or arrays that cannot fit."""
+    size_bytes = 0
+
+    def encode_other(part: Any) -> object:
+        nonlocal size_bytes
+        if is_frame(type(part)) or is_numpy(type(part)):
+            size_bytes += least_bytes(part)
+            if size_bytes > bytes_max:
+                what = f"with a {type(part).__name__} of shape {part.shape}"
+                raise TooLarge(
+                    f"{what}, it exceeds the limit of {bytes_max} bytes; return a file's name instead"
+                )
+        return _encode_other(part)
+
+    return json.encode(value, enc_hook=encode_other)
 
 
 def set_field(model: Any, name: str, part: object) -> None:

@@ -6,6 +6,7 @@ pandas is imported only to restore one.
 from __future__ import annotations
 
 import sys
+from base64 import b64decode, b64encode
 from importlib import import_module
 from typing import Any, Final
 
@@ -17,6 +18,12 @@ def is_frame(kind: type) -> bool:
     """Whether this is the class of a data frame or a series. A subclass may hold more than its cells."""
     pandas = sys.modules.get("pandas")
     return kind is getattr(pandas, "DataFrame", None) or kind is getattr(pandas, "Series", None)
+
+
+def least_bytes(cells: Any) -> int:
+    """Return a lower bound for the JSON of a frame or an array. A cell or a label takes at least one byte."""
+    axes = [axis for axis in getattr(cells, "axes", ()) if type(axis).__name__ != "RangeIndex"]
+    return int(cells.size) + sum(len(axis) * axis.nlevels for axis in axes)
 
 
 def frame_parts(frame: Any) -> dict[str, Any]:
@@ -47,7 +54,10 @@ def check_parts(frame: Any, parts: dict[str, Any]) -> None:
     try:
         assert_equal(frame_from(parts), frame, check_exact=True)
     except Exception as error:  # a dtype of another library may raise anything
-        raise ValueError(f"storing the {type(frame).__name__} would change it: {error!s:.200}") from None
+        columns = [frame.dtype] if frame.ndim == 1 else frame.dtypes
+        dtypes = ", ".join(sorted({*map(str, columns), *(str(axis.dtype) for axis in frame.axes)}))
+        what = f"the {type(frame).__name__} with the dtypes {dtypes:.300}"
+        raise ValueError(f"storing {what} would change it: {error!s:.200}") from None
 
 
 def _axis_parts(axis: Any) -> dict[str, Any]:
@@ -74,6 +84,17 @@ def _column_parts(column: Any) -> dict[str, Any]:
     if dtype.name == "category":
         categories = _column_parts(dtype.categories)
         return {"categories": categories, "ordered": dtype.ordered, "cells": array.codes.tolist()}
+    pandas = sys.modules["pandas"]
+    if isinstance(dtype, pandas.IntervalDtype):
+        return {
+            "left": _column_parts(array.left),
+            "right": _column_parts(array.right),
+            "closed": array.closed,
+        }
+    if (
+        isinstance(dtype, pandas.ArrowDtype) and dtype.kind not in "biuf"
+    ):  # pandas cannot parse all their names
+        return {"arrow": _arrow_stream(array)}
     if hasattr(array, "asi8"):  # times, as numbers of their unit
         return {"dtype": str(dtype), "ticks": array.asi8.tolist()}
     cells = column.tolist()
@@ -82,12 +103,31 @@ def _column_parts(column: Any) -> dict[str, Any]:
     return {"dtype": str(dtype), "cells": cells}
 
 
+def _arrow_stream(array: Any) -> str:
+    """Return a column in Arrow's IPC format, which describes any of its types, as Base64."""
+    arrow = import_module("pyarrow")
+    table = arrow.table({"cells": array.__arrow_array__()}).combine_chunks()
+    sink = arrow.BufferOutputStream()
+    with arrow.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
+    return b64encode(sink.getvalue()).decode()
+
+
 def _column_from(parts: dict[str, Any]) -> Any:
     pandas = import_module("pandas")
     if "categories" in parts:
         categories = _column_from(parts["categories"])
         dtype = pandas.CategoricalDtype(pandas.Index(categories, dtype=categories.dtype), parts["ordered"])
         return pandas.Series(pandas.Categorical.from_codes(parts["cells"], dtype=dtype))
+    if "closed" in parts:
+        left, right = _column_from(parts["left"]), _column_from(parts["right"])
+        return pandas.Series(pandas.arrays.IntervalArray.from_arrays(left, right, parts["closed"]))
+    if "arrow" in parts:
+        table = import_module("pyarrow.ipc").open_stream(b64decode(parts["arrow"])).read_all()
+        return pandas.Series(pandas.arrays.ArrowExtensionArray(table.column(0)))
+    if parts["dtype"].startswith("period["):
+        ticks = pandas.Series(parts["ticks"], dtype="int64").to_numpy()
+        return pandas.Series(pandas.arrays.PeriodArray(ticks, dtype=pandas.PeriodDtype(parts["dtype"])))
     if "ticks" in parts:
         return pandas.Series(parts["ticks"], dtype="int64").astype(parts["dtype"])
     return pandas.Series(parts["cells"], dtype=parts["dtype"])

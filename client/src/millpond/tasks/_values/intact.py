@@ -19,8 +19,11 @@ from zoneinfo import ZoneInfo
 
 from millpond._serde.fields import has_fields, parts_of
 from millpond.tasks._values.shape import Shape
+from millpond.wire.time_subclasses import TIME_CLASSES, time_base
 
-_LEAVES: Final = frozenset((str, int, float, bool, type(None), bytes, Decimal, UUID, date, timedelta))
+_LEAVES: Final = frozenset(
+    (str, int, float, bool, type(None), bytes, Decimal, UUID, time_base(date), timedelta)
+)
 _is_model: Final[Callable[[Any], bool]] = lru_cache(maxsize=1024)(
     lambda kind: hasattr(kind, "__pydantic_root_model__")
 )
@@ -50,9 +53,10 @@ def shape_of_intact(sent: Any, read: Any) -> Shape | None:
     if has_fields(kind):
         parts = _of_fields(parts_of(sent), parts_of(read))
         return Shape(parts=parts) if parts else None
-    if not (kind in _LEAVES or kind is datetime or issubclass(kind, Enum)) or sent != read:
+    is_datetime = kind in TIME_CLASSES and isinstance(sent, datetime)
+    if not (kind in _LEAVES or is_datetime or issubclass(kind, Enum)) or sent != read:
         raise NotIntact
-    has_named_zone = kind is datetime and isinstance(sent.tzinfo, ZoneInfo)
+    has_named_zone = is_datetime and isinstance(sent.tzinfo, ZoneInfo)
     return Shape(detail=sent.tzinfo.key or "") if has_named_zone else None
 
 

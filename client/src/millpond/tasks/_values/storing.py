@@ -15,7 +15,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
-from millpond._jobs.sizes import VALUE_BYTES_MAX
+from millpond._jobs.sizes import VALUE_BYTES_CEILING, VALUE_BYTES_MAX
 from millpond._serde.arrays import is_numpy, layout_of, to_plain, with_layout
 from millpond._serde.core_schemas import serialized_fields, written_field
 from millpond._serde.fields import MISSING, has_fields, is_base_model, parts_of
@@ -39,8 +39,10 @@ from millpond.tasks._values.classes import (
     PLAIN,
     SCALARS,
     ClassMissing,
+    TooLarge,
     Unstorable,
     encode_any,
+    encode_within,
     is_described_by_class,
     is_from_plain,
     kind_of,
@@ -72,7 +74,9 @@ def stored_value(
     """
     if converter is not None and needs_pydantic(converter):
         try:
-            return _stored_without_annotation(value)
+            return _stored_without_annotation(value, bytes_max)
+        except TooLarge:
+            raise
         except Unstorable:
             return _stored_by_pydantic(value, converter)
     if converter is not None:
@@ -85,8 +89,8 @@ def stored_value(
             encoded = encode(shape)
             if len(data) + len(encoded) <= bytes_max:
                 return StoredValue(Raw(data), Raw(encoded))
-        return _stored_without_annotation(value)
-    plain, shape = copy_of(value)
+        return _stored_without_annotation(value, bytes_max)
+    plain, shape = copy_of(value, bytes_max)
     return StoredValue(plain, Raw(encode(shape)))
 
 
@@ -114,8 +118,8 @@ def _write(value: object, converter: Json[Any], *, keeps_floats: bool) -> _Writt
         return _Written(data, read, is_equal, is_intact=False)
 
 
-def _stored_without_annotation(value: object) -> StoredValue:
-    plain, shape = copy_of(value)
+def _stored_without_annotation(value: object, bytes_max: int) -> StoredValue:
+    plain, shape = copy_of(value, bytes_max)
     return StoredValue(plain, Raw(encode(replace(shape or Shape(), ignores_annotation=True))))
 
 
@@ -132,10 +136,12 @@ def _stored_by_pydantic(value: object, converter: Json[Any]) -> StoredValue:
     return StoredValue(Raw(data), Raw(encode(shape)))
 
 
-def copy_of(value: object) -> tuple[Raw, Shape | None]:
+def copy_of(value: object, bytes_max: int = VALUE_BYTES_CEILING) -> tuple[Raw, Shape | None]:
     """Return the JSON and the shape from which a value is made without an annotation. Raises Unstorable."""
     try:
-        data, shape = _Comparison(is_open=True, keeps_types=True).of_json(value, encode_any(value))
+        data, shape = _Comparison(is_open=True, keeps_types=True).of_json(
+            value, encode_within(value, bytes_max)
+        )
     except _ERRORS as error:
         raise Unstorable(str(error)) from None
     return Raw(data), shape
@@ -213,7 +219,7 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
         data, shape, _ = sent_value(value, converter, keeps_enums=True)
         encoded = shape_beside(data, shape, bytes_max)
     except InvalidRecord:
-        if (own := _with_handles_or_frames(value, converter)) is None:
+        if (own := _with_handles_or_frames(value, converter, bytes_max)) is None:
             raise
         data, shape = own
         if (encoded := shape_beside(data, shape, bytes_max)) is None:
@@ -230,13 +236,21 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
     return data, encoded
 
 
-def _with_handles_or_frames(value: object, converter: Json[Any]) -> tuple[bytes, Shape | None] | None:
+def _with_handles_or_frames(
+    value: object, converter: Json[Any], bytes_max: int
+) -> tuple[bytes, Shape | None] | None:
     """Return the JSON and the shape of a result that has such parts, which no sender can pass, at places that
-    its annotation leaves open. For any other result, return None.
+    its annotation leaves open. For any other result, return None. Raises InvalidRecord if an open annotation
+    gets a value that cannot be stored, with the reason.
     """
-    with suppress(Unstorable, *_ERRORS):
-        data, shape = copy_of(value)
-        if is_plain_json(converter) and not type_names(shape).isdisjoint((*HANDLES, FRAME)):
+    if not is_plain_json(converter):
+        return None
+    try:
+        data, shape = copy_of(value, bytes_max)
+    except Unstorable as error:
+        raise InvalidRecord(reason=str(error)) from None
+    if not type_names(shape).isdisjoint((*HANDLES, FRAME)):
+        with suppress(*_ERRORS):
             converter.decode(bytes(data))
             return bytes(data), shape
     return None
