@@ -303,7 +303,7 @@ class World:
     async def play(self):
         """Return the description of the job when it has ended, or is stuck."""
         self._worker = asyncio.current_task()
-        with in_memory.TasksInMemory() as fixture, self._late_writers():
+        with in_memory.TasksInMemory(replay=False) as fixture, self._late_writers():
             fixture._clock = _Clock(self.loop)
             session = self.app.session
             for name, replacement in self._patches(session).items():

@@ -38,6 +38,15 @@ def _memory() -> TasksInMemory:
     return TasksInMemory()
 
 
+def forget_jobs() -> None:
+    """After a test: drop its jobs, and end its lifespans."""
+    if _memory.cache_info().currsize:
+        try:
+            _memory().__exit__(None, None, None)
+        finally:
+            _memory.cache_clear()
+
+
 @cache
 def _forget_after_each_test() -> None:
     from django.test import SimpleTestCase  # noqa: PLC0415 - only tests need it
@@ -48,7 +57,6 @@ def _forget_after_each_test() -> None:
         try:
             return clean_up(case)
         finally:
-            _memory().__exit__(None, None, None)
-            _memory.cache_clear()
+            forget_jobs()
 
     SimpleTestCase.doCleanups = clean_up_and_forget  # type: ignore[method-assign,assignment] # Django has no signal

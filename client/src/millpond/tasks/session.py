@@ -111,6 +111,8 @@ class AppSession:
 
     has_real_time = True
     """False in tests, where a job's waits take no time."""
+    replays_steps = False
+    """Whether a body is replayed after each step, as in tests."""
 
     @cached_property
     def slow_steps(self) -> SlowSteps:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import re
 import sys
 import uuid
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -34,6 +34,27 @@ def pytest_unconfigure() -> None:
     """Suppress the exit-time report of undelivered records, which tests may lose on purpose."""
     if (at_exit := sys.modules.get("millpond._runtime.at_exit")) is not None:
         at_exit.forgive()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport() -> Generator[None, Any, None]:
+    """Tell the reader of a failed test that bodies were replayed, which may be the cause."""
+    report = (yield).get_result()
+    tasks = sys.modules.get("millpond.testing.tasks")
+    if tasks is None:
+        return
+    if report.failed and tasks._replayed:  # noqa: SLF001 - it is not for programs
+        report.sections.append(("millpond replays", tasks._replay_advice(tasks._replayed)))  # noqa: SLF001 - as above
+    if report.when == "teardown":
+        tasks._replayed.clear()  # noqa: SLF001 - as above
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown() -> Generator[None, object, None]:
+    """Forget a test's jobs. Under pytest-django, they are in memory even without our fixture."""
+    yield
+    if (django_tests := sys.modules.get("millpond.django._tests")) is not None:
+        django_tests.forget_jobs()
 
 
 @pytest.fixture(scope="session")
@@ -65,6 +86,7 @@ def millpond_tasks() -> Iterator[TasksInMemory]:
     """An in-memory backend for the jobs of all apps, with a clock that the test controls.
 
     Call `drain()` to run the enqueued jobs. Without `millpond_cluster`, `connect()` needs an address.
+    A job's body is replayed after each step, unless you set `millpond_tasks.replay = False`.
     """
     from millpond.testing.tasks import TasksInMemory  # noqa: PLC0415 - see above
 

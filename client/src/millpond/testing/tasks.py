@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, closing
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -35,6 +35,7 @@ from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.releases import declare_alone
+from millpond.tasks._steps.stepper import REPLAY
 from millpond.tasks._working.bulk_in_memory import companions_of, run_together
 from millpond.tasks._working.failures import (
     call_async,
@@ -65,7 +66,14 @@ WAIT_SECONDS: Final = 3600.0
 """How far `result()` without a timeout moves the clock before it raises."""
 ATTEMPTS_MAX: Final = 1_000_000
 """A drain ends with an error after this many attempts, since jobs then seem to enqueue jobs for ever."""
+_REPLAY_ADVICE: Final = """\
+millpond has replayed the body of {tasks} after each step, as it does after a wait or a crash.
+Code outside steps ran again, and finished steps only returned their stored results.
+So put effects and anything that varies in steps, and return what a step changes.
+To see whether that is the cause, set millpond_tasks.replay = False, or use TasksInMemory(replay=False)."""
 
+_replayed: Final[set[str]] = set()
+"""The tasks that have been replayed in this test. The pytest plugin clears it."""
 _is_awaited: Final = ContextVar("millpond_is_awaited", default=False)
 """Whether the test has awaited this call. If so, `async` tasks run on the test's own event loop."""
 _spent: Final[WeakSet[App]] = WeakSet()
@@ -123,9 +131,14 @@ class TasksInMemory:
 
     `run_in`, `rate` and the time limit of a plain function have no effect. A bulk task's due jobs share calls
     without any `wait`.
+
+    Args:
+        replay: Whether to replay a job's body after each step, as a wait or a crash would. Step functions and
+            sends still run once. You can also set the attribute of this name.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, replay: bool = True) -> None:
+        self.replay = replay
         self._clock = Clock(session.now_ms())
         self._sessions: dict[App, _MemorySession] = {}
         self._stack = ExitStack()
@@ -264,7 +277,7 @@ class TasksInMemory:
     def _session_of(self, app: App) -> _MemorySession:
         if app not in self._sessions:
             port = MemoryPort(self._clock, self._work, app.value_bytes_max)
-            self._sessions[app] = _MemorySession(app, port, self.loop)
+            self._sessions[app] = _MemorySession(app, port, self)
         return self._sessions[app]
 
 
@@ -288,7 +301,7 @@ class _MemorySession(AppSession):
 
     has_real_time = False
 
-    def __init__(self, app: App, port: MemoryPort, loop: Callable[[], LoopUser]) -> None:
+    def __init__(self, app: App, port: MemoryPort, fixture: TasksInMemory) -> None:
         self.app = app
         self.port = port
         self.jobs = Jobs(port, on_skip=Metrics(app).count_skip)
@@ -302,9 +315,14 @@ class _MemorySession(AppSession):
             tell=self._expired.append,
             drops_unread=partial(drops_unread, app),
         )
-        self._loop = loop
+        self._fixture = fixture
+        self._loop = fixture.loop
         self._outboxes: dict[Outbox, None] = {}
         self._awaits_commit = False
+
+    @property
+    def replays_steps(self) -> bool:  # type: ignore[override] # nobody assigns it
+        return self._fixture.replay
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
         _driven(self._relay_after_commit())
@@ -445,10 +463,26 @@ class _MemorySession(AppSession):
         return ids
 
     async def _attempt(self, message: MemoryMessage, run: RunBody) -> Ended | None:
+        """Run a pass, and immediately the replays that follow it, so that no other job comes in between."""
         call = decode_call(message.sent.value)
-        return await attempt(
-            self.app, self._attempts, call, message, run=run, report=self._report, now_ms=self.now_ms
-        )
+        replays = 0
+
+        async def run_pass(task: Task[Any, Any], job: Current, admission: Admission) -> AttemptOutcome:
+            nonlocal replays
+            outcome = await run(task, job, admission)
+            if job.stepper is not None and job.stepper.stop is REPLAY and outcome.kind == "snooze":
+                replays += 1
+                _replayed.add(task.name)
+            return outcome
+
+        while True:
+            replays_before = replays
+            ended = await attempt(
+                self.app, self._attempts, call, message, run=run_pass, report=self._report, now_ms=self.now_ms
+            )
+            if replays == replays_before or message.place != "waiting":
+                return _with_advice(ended) if ended and replays else ended
+            message.lease()
 
     async def _tell(self, failure: FailedAttempt, context: Context) -> None:
         context.run(log_failure, failure)
@@ -479,6 +513,19 @@ class _MemorySession(AppSession):
 
     def _report(self, job: Current, progress: Progress) -> None:
         _driven(self.port.put([Put(progress_key(job.id, job.attempt), encode(progress), None)]))
+
+
+def _replay_advice(tasks: Iterable[str]) -> str:
+    return _REPLAY_ADVICE.format(tasks=", ".join(sorted(tasks)))
+
+
+def _with_advice(ended: Ended) -> Ended:
+    """Explain the replays in the traceback of an attempt that has failed after some."""
+    name, message, trace = ended.outcome.error
+    if not name:
+        return ended
+    trace = f"{trace}\n{_replay_advice([ended.call.task])}"
+    return ended._replace(outcome=ended.outcome._replace(error=(name, message, trace)))
 
 
 def _driven(work: Coroutine[Any, Any, T]) -> T:

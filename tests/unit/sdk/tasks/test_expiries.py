@@ -23,6 +23,7 @@ LONG_SECONDS = 3600
 
 @pytest.fixture
 def app(millpond_tasks):
+    millpond_tasks.replay = False  # these tests give each pass its own timing
     return App("shop")
 
 

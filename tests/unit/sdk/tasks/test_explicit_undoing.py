@@ -289,6 +289,7 @@ def order(app, events):
 
 @pytest.mark.parametrize("how", ["waiting", "queued", "retrying"])
 def test_a_deploy_covers_the_jobs_that_have_begun(millpond_tasks, order, events, how):
+    millpond_tasks.replay = False  # the test counts passes
     job = order.enqueue(how)
     millpond_tasks.drain()
     if how == "queued":
@@ -299,7 +300,8 @@ def test_a_deploy_covers_the_jobs_that_have_begun(millpond_tasks, order, events,
     assert (job.info().state, events) == ("cancelled", ["charge", "told", "refund"])
 
 
-def test_a_pass_of_the_earlier_release_leaves_the_refund_to_another(order, events):
+def test_a_pass_of_the_earlier_release_leaves_the_refund_to_another(millpond_tasks, order, events):
+    millpond_tasks.replay = False  # the test counts passes
     with pytest.raises(JobFailed, match="cancelled"):
         order.enqueue("running").result(timeout=60)
     assert events == ["charge", "running", "told", "refund"]

@@ -92,7 +92,8 @@ def test_only_a_large_history_has_keys_while_its_job_waits_and_they_go_with_the_
     assert not history_keys(app)
 
 
-def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(app):
+def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(millpond_tasks, app):
+    millpond_tasks.replay = False  # the test counts passes
     ran, seen = [], []
 
     def charge() -> None:
@@ -181,6 +182,7 @@ def test_a_release_can_add_remove_and_reorder_steps_and_a_misfit_waits_for_anoth
 
 
 def test_a_suspension_is_no_failure_and_cannot_be_swallowed(app, millpond_tasks):
+    millpond_tasks.replay = False  # the test counts passes
     events = []
 
     @app.around
@@ -287,7 +289,9 @@ def test_a_childs_failure_is_an_outcome_and_its_result_outlasts_its_keep(app, mi
     assert job.result() == [1, 70]
 
 
-def test_a_step_is_one_command_and_a_task_without_steps_has_none(app, monkeypatch):
+def test_a_step_is_one_command_and_a_task_without_steps_has_none(millpond_tasks, app, monkeypatch):
+    millpond_tasks.replay = False  # the test counts passes
+
     @app.task
     def work(steps: int) -> None:
         for at in range(steps):

@@ -130,7 +130,7 @@ class Pass:
         """The steps that the body has called, each with its `Entry.after`, `callee` and `marks`."""
         self._new_steps = 0
         """How many of the called steps the history did not have."""
-        self._stored_steps = 0
+        self.stored_steps = 0
         """How many steps the history had when it was loaded."""
         self._has_undone_steps = False
         """Whether an earlier pass has continued past a JobCancelled. A retry of such a job only
@@ -263,7 +263,7 @@ class Pass:
     def _note_loaded(self) -> None:
         steps = self.history.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
-        self._stored_steps = sum(not RUN_MARKER.search(name) for name in steps)
+        self.stored_steps = sum(not RUN_MARKER.search(name) for name in steps)
         final_errors = (entry.error for entry in steps.values() if entry.state == "failed")
         self._has_undone_steps = any(
             error is not None and _JOB_CANCELLED in error.classes for error in final_errors
@@ -318,7 +318,7 @@ class Pass:
         known = self.history.steps.get(name)
         if known is None and not RUN_MARKER.search(name):
             self._new_steps += 1
-        if self._stored_steps + self._new_steps > STEPS_MAX:
+        if self.stored_steps + self._new_steps > STEPS_MAX:
             raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on with `continue_as`")
         if known is not None and self._runs_again(known):
             self.failures.pop(name, None)

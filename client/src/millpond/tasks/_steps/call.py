@@ -34,9 +34,10 @@ from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
 from millpond.tasks._steps.outcomes.errors import can_be_revived, stored_error, without_parts
+from millpond.tasks._steps.replay.in_tests import can_unwind, is_replay_due
 from millpond.tasks._steps.replay.lineage import marks_of
 from millpond.tasks._steps.replay.paths import NO_FUNCTION
-from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, REPLAY, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue
 from millpond.tasks._values.storing import lost_value, stored_value
@@ -382,13 +383,22 @@ class StepCall:
             is_stored_wait = waiting is not None and self.kind != "step"
             stepper.check_changes(self.name if is_stored_wait else None)
             await self.continue_past(caught)
-            return await anew(waiting)
+            if self.kind in ("step", "jobs"):  # their arguments may depend on a replay that was put off
+                self._replay_in_tests()
+            outcome = await anew(waiting)
+            stepper.new_function_outcomes += self.kind == "step"
+            self._replay_in_tests()
         except BaseException as error:  # only a cancellation is noted, and all are re-raised
             if branch.is_cancellation(error):
                 await self._note_cancellation()
             raise
         finally:
             stepper.order.insertions.discard(self.name)
+        return outcome
+
+    def _replay_in_tests(self) -> None:
+        if is_replay_due(self.stepper) and can_unwind(self._job, self.stepper):
+            self.stepper.end(REPLAY)
 
     async def continue_past(self, caught: list[str]) -> None:
         """Make the timeouts that have expired final, and the `caught` failures."""

@@ -30,6 +30,7 @@ from millpond.tasks._steps.concurrency.activity import Activity
 from millpond.tasks._steps.outcomes.errors import Doubt
 from millpond.tasks._steps.outcomes.failures import Failures
 from millpond.tasks._steps.replay import paths
+from millpond.tasks._steps.replay.in_tests import is_replay_due
 from millpond.tasks._steps.replay.order import Order
 from millpond.tasks._steps.sending.emitting import Emitter
 from millpond.tasks._steps.sending.sends import Sends
@@ -96,6 +97,10 @@ class Stop(NamedTuple):
     """The backend's error, if the pass's output has waited for space in vain."""
 
 
+REPLAY: Final = Stop("snooze", is_orderly=True)
+"""Ends a pass for the replay of a test. The fixture knows it by its identity."""
+
+
 class BodyEnvironment(NamedTuple):
     """What a pass needs to know of the process that runs it."""
 
@@ -157,6 +162,8 @@ class Stepper:
         """Whether a step or a wait has begun or ended for the first time in this pass."""
         self.has_advanced = False
         """Whether this pass has stored a new result of a function."""
+        self.new_function_outcomes = 0
+        """How many results and failures of functions the body has got for the first time in this pass."""
         self.has_threads = self.call.has_threads
         """Whether the body is known to call steps in a thread other than its own."""
         self.divergence: str | None = None
@@ -428,11 +435,12 @@ class Stepper:
         """Note that the body has returned, or has raised `error`, and decide whether its steps
         overrule that.
         """
+        owes_replay = error is None and is_replay_due(self)
         self.is_over = True
         self.failures.bind_caught_in_threads(error)
         self._decide_end(error)
         if self.stop is None:
-            self.stop = self._stop_for_other_class()
+            self.stop = self._stop_for_other_class() or (REPLAY if owes_replay else None)
         stop = self.stop
         self.has_returned = stop is None and error is None
         if stop is not None and stop.kind == "snooze" and stop.is_orderly and stop.next_run is None:

@@ -97,14 +97,19 @@ def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
     return answer
 
 
-def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
+def is_any_busy(job: object, in_calls: set[asyncio.Task[Any]]) -> bool:
+    """Whether a task of the job is busy, other than the calling one and those that are `in_calls`."""
+    return _busy_among(tasks_of(job), "", {*in_calls, asyncio.current_task()}).any is not None
+
+
+def _busy_among(branches: set[asyncio.Task[Any]], package: str, ignored: Iterable[object] = ()) -> Busy:
     busy = Busy()
     if all(_is_blocked(task) and _is_in_wait(task) for task in branches):
         return busy
     awaited = {future for task in branches for future in awaited_by(task)}
     blocks = {task: _context_of(task).get(running_branch) for task in branches}
     waiting_blocks = {block for task, block in blocks.items() if block and _is_in_wait(task)}
-    for task in branches:
+    for task in branches.difference(ignored):
         frames = frames_of(task)
         places = {frame.f_code.co_qualname for frame in frames}
         is_blocked = _is_blocked(task)

@@ -4,4 +4,5 @@
 - `order`: the order in which the body gets outcomes.
 - `lineage`: tells the body's asyncio tasks apart.
 - `numbering`: names for steps that come several times.
+- `in_tests`: when the test fixture replays a body.
 """

@@ -118,6 +118,10 @@ class Emitter:
         with self._lock:
             self._functions.pop(step, None)
 
+    @property
+    def has_running_function(self) -> bool:
+        return bool(self._functions)
+
     def let_go(self) -> bool:
         """After the pass: stop keeping its `Stepper` alive, unless a writer may need that. True if done."""
         if self._is_used:
