@@ -10,6 +10,7 @@ from millpond._jobs.history import digest_of, run_of
 from millpond._jobs.owner import running
 from millpond._jobs.owner.records import with_owned
 from millpond.tasks import App, Deadlock, JobCancelled, Snooze, current
+from millpond.testing.tasks import TasksInMemory
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 
@@ -70,11 +71,11 @@ def ids_through(releases, before_pass=lambda _: None, snooze=0.5):
             current().patched(old=old, new=name)
         current().step(name, charge)
 
-    fulfil.enqueue().result()
+    with TasksInMemory(replay=False):  # each pass is another release
+        fulfil.enqueue().result()
     return "".join(seen)
 
 
-@pytest.mark.usefixtures("millpond_tasks")
 @pytest.mark.parametrize(
     ("releases", "expected"),
     [
@@ -89,7 +90,6 @@ def test_an_interrupted_step_keeps_its_id_through_declared_renames(releases, exp
     assert ids_through(releases, snooze=snooze) == expected
 
 
-@pytest.mark.usefixtures("millpond_tasks")
 def test_a_step_that_a_record_without_noted_renames_has_begun_keeps_its_id(monkeypatch):
     """Before feature level 28, nothing was stored for a declaration, so the step had its new name."""
 

@@ -466,10 +466,13 @@ class _MemorySession(AppSession):
         """Run a pass, and immediately the replays that follow it, so that no other job comes in between."""
         call = decode_call(message.sent.value)
         replays = 0
+        progress = None
 
         async def run_pass(task: Task[Any, Any], job: Current, admission: Admission) -> AttemptOutcome:
-            nonlocal replays
+            nonlocal replays, progress
+            job.last_progress = progress  # a finished step does not report it again
             outcome = await run(task, job, admission)
+            progress = job.last_progress
             if job.stepper is not None and job.stepper.stop is REPLAY and outcome.kind == "snooze":
                 replays += 1
                 _replayed.add(task.name)

@@ -147,9 +147,9 @@ def test_a_send_happens_once_through_errors_and_long_waits(
     millpond_tasks.drain()
     millpond_tasks.advance(60)
     pass_weeks(millpond_tasks, 7)
-    assert (job.info().state, mailed, len(seen)) == ("done", [7], 3)
-    assert seen[0] == seen[1]
-    assert seen[0] == seen[2] or way == "unique batch"  # its owners have forgotten the jobs
+    assert (job.info().state, mailed, len(seen)) == ("done", [7], 4)
+    assert seen[0] == seen[1] == seen[2]
+    assert seen[0] == seen[3] or way == "unique batch"  # its owners have forgotten the jobs
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -213,6 +213,7 @@ def test_a_plain_task_sends_in_each_attempt(app, millpond_tasks, mail, mailed):
 def test_a_send_that_may_be_a_repeat_stops_the_job_first(
     app, millpond_tasks, mail, mailed, *, monkeypatch, change
 ):
+    millpond_tasks.replay = False  # the body differs by its pass
     passes = count()
     if change == "too many":
         monkeypatch.setattr(sends, "EARLY_BYTES_MAX", 0)
@@ -296,6 +297,7 @@ def test_a_loop_in_another_order_stops_the_job_and_doubles_nothing(
 
 @pytest.mark.parametrize("has_step_before", [True, False])
 def test_each_branch_and_each_step_has_its_own_place(app, millpond_tasks, mail, mailed, has_step_before):
+    millpond_tasks.replay = False  # the body differs by its pass
     passes = count()
 
     async def notify(number, extra):
@@ -317,6 +319,7 @@ def test_each_branch_and_each_step_has_its_own_place(app, millpond_tasks, mail, 
 
 
 def test_a_send_keeps_its_place_if_a_deploy_removes_the_step_before_it(app, millpond_tasks, mail, mailed):
+    millpond_tasks.replay = False  # the body differs by its pass
     passes = count()
 
     @app.task(retries=[1])

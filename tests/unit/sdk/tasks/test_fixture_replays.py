@@ -136,7 +136,12 @@ def test_all_but_the_body_happens_once(app, millpond_tasks, retries):
         job.step("pack", lambda: job.emit("packed") or job.progress(1, of=2))
         mail.enqueue("second")
         job.step("label", int)
-        return [amount, job.wait("approved", str), job.receive_message("note", str), job.attempt]
+        return [
+            amount,
+            job.wait("approved", str),
+            job.receive_message("note", str, channel="note"),
+            job.attempt,
+        ]
 
     job, began = order.enqueue(), millpond_tasks.now
     job.signal("approved", "ann")
@@ -144,7 +149,7 @@ def test_all_but_the_body_happens_once(app, millpond_tasks, retries):
     assert len(millpond_tasks.drain().done) == 4
     assert (job.result(), job.info().attempts, millpond_tasks.now) == ([7, "ann", "fragile", 1], 1, began)
     assert (mailed, logged) == (["first", "named", "second"], ["charged"])
-    assert [event.item for event in job.output()] == ["begun", "packed"]
+    assert [event.value for event in job.output()] == ["begun", "packed"]
     assert job.info().progress.done == 1
     charge.assert_called_once_with(1)
     failed.assert_not_called()

@@ -59,7 +59,8 @@ def after_a_minute(job, tasks):
     return info.waits_for or info.state
 
 
-def test_a_function_gets_its_very_arguments_and_the_body_gets_the_stored_result(app):
+def test_a_function_gets_its_very_arguments_and_the_body_gets_the_stored_result(app, millpond_tasks):
+    millpond_tasks.replay = False  # the test compares the first pass with a replay
     seen = []
 
     def fill(basket: list[int]) -> list[int]:
