@@ -143,6 +143,10 @@ def test_a_rare_wild_body_with_sends_does_not_stop(seed):
     assert not report_of(seed, is_calm=False, has_sends=True).broken
 
 
+def test_a_send_keeps_its_place_behind_a_cancelled_step_and_a_removed_one():
+    assert not report_of(16600121, has_sends=True).broken
+
+
 def test_a_new_call_at_a_semaphore_goes_on_once_the_stored_call_is_reached():
     assert not report_of(7400171).broken
 

@@ -338,6 +338,29 @@ def test_a_send_keeps_its_place_if_a_deploy_removes_the_step_before_it(app, mill
     assert mailed == [0]
 
 
+def test_a_branch_does_not_send_again_after_the_undeclared_removal_of_a_step(
+    app, millpond_tasks, mail, mailed
+):
+    deployed = asyncio.Event()
+
+    async def notify():
+        if not deployed.is_set():
+            await current().astep("check", int)
+        await mail.aenqueue(1 + deployed.is_set())
+
+    @app.task(retries=[1])
+    async def order() -> None:
+        await asyncio.gather(notify())
+        deployed.set()
+        raise OSError
+
+    job = order.enqueue()
+    for _ in range(2):
+        millpond_tasks.drain()
+        millpond_tasks.advance(1)
+    assert (job.info().waits_for, mailed) == ("release", [1])
+
+
 def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, millpond_tasks, mail, mailed):
     passes = count()
 

@@ -186,8 +186,15 @@ class Path:
         """Return the further positions that a branch had here, after calls that are declared as removed."""
         stored = list(self._rules.history.steps.values()) if self._removed else []
         later = (it for it in stored if it.turn > position and it.marks == marks[: len(it.marks)])
-        in_order = sorted((it for it in later if not self.is_added(it.name)), key=attrgetter("turn"))
+        # Neither a cancelled call nor an added one has moved the branch on.
+        moves = (it for it in later if it.cancellation is None and not self.is_added(it.name))
+        in_order = sorted(moves, key=attrgetter("turn"))
         return [entry.turn for entry in takewhile(lambda it: self._is_removed(it.name), in_order)]
+
+    def uncalled_turns(self, position: int) -> list[int]:
+        """Return the turns after `position` whose calls this pass has not made, removed or not."""
+        stored = list(self._rules.history.steps.values())
+        return [it.turn for it in stored if it.turn > position and it.name not in self._rules.called]
 
     @property
     def is_past_stored(self) -> bool:

@@ -50,8 +50,9 @@ async def prepare_send(call: StepCall, note: Note) -> None:
         position = stepper.path.position(call.branch.item)
         if call.branch.is_body and (ahead := stepper.skipped_by_body(position, NO_FUNCTION)):
             _stop(stepper, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
-        former = stepper.path.former_positions(note.position, note.marks)
-        may_be_repeat = partial(sends.may_replace_stored, note, former, stepper.path.delayed_branches)
+        may_skip_calls = stepper.path.has_removals or stepper.skipped(position) is not None
+        later = stepper.path.uncalled_turns(position) if may_skip_calls else []
+        may_be_repeat = partial(sends.may_replace_stored, note, later, stepper.path.delayed_branches)
         await _let_others_send(stepper, call.branch, may_be_repeat)
         if may_be_repeat():
             _stop(stepper, note, "an earlier pass has made sends with other arguments in its place")

@@ -256,15 +256,16 @@ class Sends:
     def is_new(self, note: Note) -> bool:
         return note.id not in self._stored_ids
 
-    def may_replace_stored(self, note: Note, former_positions: list[int], delayed_branches: set[int]) -> bool:
-        """Whether an earlier pass has sent something else to the same target at the same place. The sends of
-        other branches do not count if an added call has delayed those.
+    def may_replace_stored(self, note: Note, later_positions: list[int], delayed_branches: set[int]) -> bool:
+        """Whether an earlier pass has sent something else to the same target at the same place, or from the
+        same branch at one of the `later_positions`, which a removed step would make the same place. The sends
+        of other branches do not count if an added call has delayed those.
         """
         others = delayed_branches.difference(note.marks)
         with self._lock:
-            former = (it for at in former_positions for it in self._unclaimed_at[note.target, at].values())
+            later = (it for at in later_positions for it in self._unclaimed_at[note.target, at].values())
             unmatched = [*self._unclaimed_at[note.target, note.position].values()]
-            unmatched += (it for it in former if it.marks == note.marks)
+            unmatched += (it for it in later if it.marks == note.marks)
             return any(others.isdisjoint(it.marks) for it in unmatched)
 
     def store(self, note: Note) -> None:
