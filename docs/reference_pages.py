@@ -210,6 +210,7 @@ PAGES: Final = (
         " and [tracing](../../streams/tracing.md).",
         (
             Part("admin.groups.GroupAdmin", ADMIN, title="Consumer groups"),
+            Part("admin._group_repairs.GroupRepairs", ADMIN, title="Pausing a group, and skipping records"),
             Part("admin.queues.QueueAdmin", ADMIN, title="Work queues"),
             Part(
                 "admin.queue_contents.QueueContents",

@@ -26,6 +26,7 @@ from millpond_broker.core.groups.requests import (
     Join,
     Leave,
     Rebalance,
+    Resumption,
     Topic,
     Topics,
 )
@@ -142,7 +143,8 @@ class World:
     def commit_log(self):
         """The high watermark moves, and answers leave."""
         self.high_watermark = self._some_end()
-        for sent, reply, effects in self.coordinator.committed(self.high_watermark):
+        for sent, whole, effects in self.coordinator.committed(self.high_watermark):
+            reply = whole.positions if isinstance(whole, Resumption) else whole
             if isinstance(sent.request, Commit) and not isinstance(reply, MillpondError):
                 self._judge_commit(sent.request, reply)
             if isinstance(sent.request, DeleteGroup) and reply is None:

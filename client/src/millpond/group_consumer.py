@@ -24,6 +24,8 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from traceback import TracebackException
+from types import TracebackType
 from typing import Any, Final, Literal, TypeVar
 
 from millpond._core.backoff import Deadline
@@ -43,6 +45,7 @@ from millpond._core.consumer.member import (
 )
 from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.consumer.remedies import record_note
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.mistaken_times import check_not_future, checked_offset
 from millpond._platform.background import Tasks
@@ -57,6 +60,7 @@ from millpond._transport.consumer.giving_up import PartitionReleaser
 from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
+from millpond._transport.consumer.run import Run
 from millpond.consumer import ERROR_CHECK_SECONDS, Consumer, OnRevoke
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
@@ -70,6 +74,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     caused,
 )
+from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.timestamps import milliseconds
 
@@ -91,6 +96,8 @@ LEAVE_SECONDS: Final = 1.0
 """The timeout for leaving if nothing is left to commit. If leaving fails, the group waits out the session."""
 ABANDONED_SECONDS: Final = 5.0
 """An earlier consumer of the same client and group seems abandoned after this long without being read."""
+MESSAGE_CHARACTERS_MAX: Final = 1000
+"""How much of an error's message is reported to the group."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -200,6 +207,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             open=self._opened,
             is_over=lambda: self.finished or self._closed,
             assignments=lambda: self._callbacks.assignments,
+            consumer=self,
         )
         self._releaser = PartitionReleaser(
             self._assignment,
@@ -229,6 +237,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Whether the program is waiting for records."""
         self._is_in_loop = False
         """Whether the latest request came from a loop, and has got a record or a batch."""
+        self._is_run_stopping: Callable[[], bool] | None = None
+        """During `run`: returns whether it is to end."""
         self._read_at = self._now()
         """When the program's latest request for records returned."""
         self._earlier_members: dict[GroupConsumer[Any, Any], float] = {}
@@ -310,6 +320,13 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._binding.closed()
             await super().close(self._seconds_left(timeout, began))
 
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, Exception) and not self._closed:
+            self._name_records_in(error)
+        await self.close()
+
     def _seconds_left(self, timeout: float | None, began: float) -> float | None:
         """Return what remains of a timeout that started at `began`."""
         if timeout is None:
@@ -358,6 +375,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                     self._postponed.append(begin)
                 case Revoke(partitions=partitions):
                     self._assignment.revoke(partitions)
+                    self._group_end.void()  # they may come back at other positions
                 case PartitionsLost(partitions=partitions, is_fenced=is_fenced):
                     self._on_partitions_lost(partitions, is_fenced=is_fenced)
         self._begin_postponed()
@@ -408,6 +426,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             # A position from an earlier leader may be at the end only because the log has lost records before
             # it. The current leader has to confirm it.
             cursor.is_doubtful = cursor.fetched_all and self._is_from_earlier_leader(key, position)
+            cursor.skips, cursor.was_reset = begin.skips.get(partition), partition in begin.reset
             self._assignment.begin(partition, cursor)
             self._callbacks.assigned(key)
             if is_known and position != begin.offsets[partition]:
@@ -446,9 +465,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Send the program's next request for a record through `_more`, even if records are ready."""
         self._until = 0
 
-    def _put_back(self) -> None:
-        """Deliver the records in hand again, because their task has failed or was cancelled."""
-        self._assignment.put_back()
+    def _put_back(self, finished_to: tuple[TopicPartition, int] | None = None) -> None:
+        """Deliver the records in hand again, as `Assignment.put_back` does."""
+        if self._assignment.has_in_hand:
+            self._group_end.void()
+        self._assignment.put_back(finished_to)
         self._begin_postponed()
         self._releaser.step()
         self._wake_all()
@@ -533,7 +554,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._assignment.take_missed()  # this exception already reports the missed commit
             raise
         self._binding.committed_by_program(committed)
-        if what is not None and self._binding.is_auto and self._assignment.covers_records_in_hand(offsets):
+        if (
+            what is not None
+            and self._binding.producer is None
+            and self._assignment.covers_records_in_hand(offsets)
+        ):
             self._assignment.finish_all()
 
     async def _with_epochs(
@@ -572,14 +597,45 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _begin_loop(self) -> None:
         """An exception may have ended the last loop, so its record or batch is not finished (rule G7)."""
-        if self._is_in_loop and self._binding.is_auto and not self._closed:
+        if self._is_in_loop and self._binding.producer is None and not self._closed:
             self._is_in_loop = False
             self._put_back()
 
-    def _pass_bad_record(self) -> None:
-        """Let a new loop begin after the record whose DeserializationError the program gets."""
-        self._is_in_loop = False
-        self._interrupt()
+    def _new_run(self, *arguments: Any) -> Run:
+        return Run(self, *arguments)
+
+    def _stay_before(self, error: DeserializationError) -> None:
+        """Go back to a record that could not be deserialized, so that no commit passes it (rule G16)."""
+        key = TopicPartition(error.record.topic, error.record.partition)
+        self._put_back((key, error.record.offset))
+        self._failed_on(error.record, error)
+
+    def _failed_on(self, record: Record[Any, Any], error: Exception) -> None:
+        """Name a record in its error, and report both to the group."""
+        key = TopicPartition(record.topic, record.partition)
+        error.add_note(record_note(self._group, key, record.offset))
+        if (cursor := self._fetcher.cursors.get(key)) is not None:
+            self._report_failure(cursor, record.offset, error)
+
+    def _name_records_in(self, error: Exception) -> None:
+        """Say which records the program had not finished when this error ended it."""
+        unfinished = self._assignment.unfinished()
+        for cursor, offsets in unfinished.items():
+            if len(offsets) == len(unfinished) == 1:
+                error.add_note(record_note(self._group, cursor.key, offsets[0]))
+                self._report_failure(cursor, offsets[0], error)
+            else:
+                where = f"{cursor.key.topic}-{cursor.key.partition} offsets {offsets[0]} to {offsets[-1]}"
+                error.add_note(f"Group {self._group!r} has not finished {where}.")
+
+    def _report_failure(self, cursor: Cursor, offset: int, error: Exception) -> None:
+        if self._connection.view.feature_level >= GROUP_REPAIRS_LEVEL:
+            text = str(TracebackException.from_exception(error, limit=0))  # `str(error)` itself may raise
+            message = text[:MESSAGE_CHARACTERS_MAX].encode(errors="replace").decode()
+            self._member.report_failure(
+                (cursor.topic_id, cursor.key.partition), offset, type(error).__name__, message
+            )
+            self._membership.wake()
 
     async def __anext__(self) -> Record[K, V]:
         # As in `Consumer`, plus a check of the session for each record. `_is_fenced` is written out to save a
@@ -593,8 +649,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         if reader.is_raw:
             try:
                 return reader.take_raw()
-            except DeserializationError:
-                self._pass_bad_record()
+            except DeserializationError as error:
+                self._stay_before(error)
                 raise
         reader.at = at + 1
         return reader.records[at]
@@ -611,39 +667,51 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         return self._group_end.is_reached and self._record_reader.finished and not self._cut_short
 
     async def _fetch_for_program(
-        self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False
+        self,
+        work: Callable[[], Awaitable[T]],
+        what: InHand,
+        *,
+        is_claimed: bool = False,
+        is_for_run: bool = False,
     ) -> T:
         """Run `work` to get more records for the program. By asking, it has finished the earlier ones.
 
-        The returned records are then in hand, as `what` says. So is a record whose error is raised.
-        `is_claimed`: the caller is already registered as the reading task.
+        The returned records are then in hand, as `what` says. `is_claimed`: the caller is already
+        registered as the reading task. `is_for_run`: it is `run`, which puts its records back itself.
         """
         self._check()
-        if self._is_asked:  # the other task's record would count as finished while still in progress
-            reason = (
-                "two tasks read from one consumer of a group; open one for each, or let one pass records on"
-            )
-            raise InvalidRequest(reason=reason)
+        if self._is_asked or (self._is_run_stopping is not None and not is_for_run):
+            self._check_no_other_reader()
         self._is_asked = True
         self._is_in_loop = False
         try:
-            if not is_claimed:
+            if not (is_claimed or is_for_run):
                 self._reading_task.asks()
             self._binding.asked()
             self._assignment.asked()
             self._begin_postponed()
             self._releaser.step()
             result = await work()
-        except MillpondError:
+        except MillpondError as error:
             self._assignment.handed_out(InHand.ALL)
+            if isinstance(error, DeserializationError):
+                self._stay_before(error)
             raise
         finally:
             self._is_asked = False
             self._read_at = self._now()
         if result:
             self._assignment.handed_out(what)
-            self._is_in_loop = not is_claimed
+            self._is_in_loop = not (is_claimed or is_for_run)
         return result
+
+    def _check_no_other_reader(self) -> None:
+        """Another task's record would count as finished while it is still in progress."""
+        if self._is_asked or self._is_run_stopping is not None:
+            raise InvalidRequest(
+                reason="two tasks read from one consumer of a group; open one for each, or let one pass"
+                " records on"
+            )
 
     async def _more(self) -> bool:
         return await self._fetch_for_program(self._wait_for_more, InHand.RECORD)
@@ -727,6 +795,15 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 return []
         return await super().poll(max_records, self._connection.left_s(deadline), min_records=min_records)
 
+    async def _poll_one_partition(self, size_from: Callable[[Record[K, V]], int]) -> list[Record[K, V]]:
+        """Like `_poll`, for `run`. See `_take_records`."""
+        deadline = self._connection.deadline(None)
+        while self._is_fenced():
+            if not await self._wait(deadline):
+                return []
+        self._unload_later_batches()
+        return await self._take_records(1, deadline, size_from)
+
     async def _wait_for_result(
         self, attempt: Callable[[float], Any], deadline: Deadline | None, *, wait: bool
     ) -> Any:
@@ -771,6 +848,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """
         if self._member.failure is not None:
             raise self._member.failure
+        if self._is_run_stopping is not None and self._is_run_stopping():
+            raise ClientClosed(what="consumer")
         if self._earlier_members:
             self._warn_of_abandoned_member()
         if self._callbacks.are_due:

@@ -78,7 +78,7 @@ async def test_a_thousand_groups_are_served_and_loaded_again() -> None:
     async with serving(Path("/data"), files=files, options=LARGE) as served, asyncio.timeout(240):
         for number, name in enumerate(names):
             found = await asked(served, name, FetchPositions(name, [topic]))
-            assert found == {topic: Position(number)}
+            assert found.positions == {topic: Position(number)}
         assert {group.group for group in await served.broker.groups().list()} == set(names)
 
 

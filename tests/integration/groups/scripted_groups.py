@@ -175,7 +175,7 @@ class ScriptedCoordinator(ScriptedBroker):
         elif kind == "confirm":
             ask(r.Confirm(group, member, request.confirm.epoch, _partitions(request.confirm.partitions)))
         elif kind == "fetch_offsets":
-            found = ask(r.FetchPositions(group, _partitions(request.fetch_offsets.partitions)))
+            found = ask(r.FetchPositions(group, _partitions(request.fetch_offsets.partitions))).positions
             response.offsets.offsets.extend(
                 groups_pb2.GroupOffset(
                     topic_id=bytes.fromhex(key[0]),

@@ -211,6 +211,10 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "GroupService/ListGroups": lambda _: groups_pb2.ListGroupsRequest(),
     "GroupService/DescribeGroup": lambda _: groups_pb2.DescribeGroupRequest(group=GROUP),
     "GroupService/ResetOffsets": lambda _: groups_pb2.ResetOffsetsRequest(group=GROUP),
+    "GroupService/PauseGroup": lambda _: groups_pb2.PauseGroupRequest(group=GROUP),
+    "GroupService/SkipRecord": lambda made: groups_pb2.SkipRecordRequest(
+        group=GROUP, record=groups_pb2.SkippedRecord(topic_id=made.topic_id), undo=True
+    ),
     "GroupService/DeleteGroup": lambda _: groups_pb2.DeleteGroupRequest(group=GROUP),
     "QueueService/Work": lambda made: queues_pb2.WorkRequest(
         worker=queues_pb2.Worker(group=GROUP, worker_id="w", concurrency=1),

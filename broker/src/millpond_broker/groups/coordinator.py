@@ -41,6 +41,7 @@ from millpond_broker.core.groups.requests import (
     ListGroups,
     Rebalance,
     ReleaseName,
+    ReportFailure,
     ResetPositions,
     Topic,
     Topics,
@@ -48,8 +49,9 @@ from millpond_broker.core.groups.requests import (
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
-from millpond_broker.core.metadata.image import ClusterRole
+from millpond_broker.core.metadata.image import ClusterRole, MetadataImage
 from millpond_broker.core.transactions.requests import Inquiry
+from millpond_broker.groups.failure_messages import FailureMessages
 from millpond_broker.groups.lag import LagMonitor
 from millpond_broker.groups.member_stream import MemberStream
 from millpond_broker.groups.reassignments import Reassignments
@@ -122,26 +124,26 @@ class GroupCoordinator:
         *,
         clock: ClusterClock,
         has_lease: Callable[[], bool],
-        feature_level: Callable[[], int],
         topics: Callable[[], Topics],
         retention_ms: int,
         metrics: BrokerMetrics,
         ask_about: Ask,
-        role: Callable[[], ClusterRole],
+        image: Callable[[], MetadataImage],
     ) -> None:
-        """`ask_about` asks for the outcome of transactions. `role` returns the cluster's role."""
-        self._role = role
+        """`ask_about` asks for the outcome of transactions. `image` returns the newest metadata."""
+        self._role: Callable[[], ClusterRole] = lambda: image().role
         self._was_primary: bool | None = None
         """Whether the cluster was a primary at the last tick. Only then are partitions assigned."""
         self._machine = GroupMachine()
         self.groups: Final[Mapping[str, Group]] = self._machine.state.groups
         self.reassignments: Final = Reassignments(self.groups, clock, metrics.reassignment_seconds)
+        self.failure_messages: Final = FailureMessages(self.groups, image)
         self.host: Final = MachineHost(
             partition,
             self._machine,
             clock=clock,
             has_lease=has_lease,
-            feature_level=feature_level,
+            feature_level=lambda: image().feature_level,
             on_effects=self._notify_members,
         )
         self._staged = StagedOffsets(self.groups, clock, ask_about, self.serve)
@@ -151,7 +153,6 @@ class GroupCoordinator:
         self._retention_ms = retention_ms
         self._known_topics: object = None
         """The object `Topics.by_name` as of the last tick. Another object means that topics have changed."""
-        """The feature level as of the last tick. A higher level lets a rebalance store more (rule G10)."""
         self._sessions: Sessions | None = None
         self._streams: dict[tuple[str, str], MemberStream] = {}
         """The latest stream of each member, by group and id. Bounded by the streams that a broker accepts."""
@@ -184,6 +185,8 @@ class GroupCoordinator:
         self._store_commits()  # first, or a member that commits and then gives a partition up is refused
         self.host.serve([CoordinatorCall(caller, request)])
         self.reassignments.update(getattr(request, "group", ""))
+        if isinstance(request, ReportFailure):
+            self.failure_messages.note(request)
         if isinstance(request, ResetPositions | CommitUnsubscribed):
             self._due.add(request.group)  # the group may not have read these topics before
         self._may_need_rebalance.set()
@@ -330,6 +333,7 @@ class GroupCoordinator:
                 self._staged.note_expired_members(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
         self._follow_role()
+        self.failure_messages.drop_outdated()
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
             by_name = self._topics().by_name
@@ -426,12 +430,11 @@ class Groups:
                 partition,
                 clock=clock,
                 has_lease=partitions.has_lease,
-                feature_level=lambda: metadata.image.feature_level,
                 topics=self.topics,
                 retention_ms=retention_ms,
                 metrics=metrics,
                 ask_about=ask_about,
-                role=lambda: metadata.image.role,
+                image=lambda: metadata.image,
             )
 
         self._coordinators = Coordinators(GROUPS, partitions, metadata, start, broker_id)
@@ -464,6 +467,10 @@ class Groups:
         if not self._coordinators.exists:
             raise UnknownGroup(group=group)
         return await self._coordinators.of(group).ask(request)
+
+    def failure_message(self, group: str, partition: tuple[str, int]) -> str:
+        """Return the message of a partition's failure, or an empty string. Raises as `ask`."""
+        return self._coordinators.of(group).failure_messages.of(group, partition)
 
     async def name(self, request: ClaimName | ReleaseName) -> None:
         """Claim or release the name of a queue group (rule G2). Like `ask`, but creates the internal topic if

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion, companion_id
 from millpond.wire.names import NAME_CHARACTERS_MAX
+from millpond.wire.ranges import first_unskipped
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
@@ -387,6 +388,7 @@ class LagMonitor:
             stuck = self._stuck.of(measurement.name) & measurement.group.members.keys()
             yield "group_members", labels, len(measurement.group.members)
             yield "group_members_stuck", labels, len(stuck)
+            yield "group_paused", labels, int(measurement.group.is_paused)
             reassignments = measurement.coordinator.reassignments
             yield "group_reassignments_total", labels, reassignments.counts.get(measurement.name, 0)
             yield "group_partitions_moved_total", labels, reassignments.moved[measurement.name]
@@ -397,6 +399,10 @@ class LagMonitor:
                     labels = {"group": label, "topic": topic, "partition": str(number)}
                     yield "group_lag_records", labels, records
                     yield "group_lag_seconds", labels, Lag(records, timestamp).seconds(now_ms)
+            for (topic_id, number), failure in measurement.group.failures.items():
+                if topic_id in by_id:
+                    labels = {"group": label, "topic": by_id[topic_id][0], "partition": str(number)}
+                    yield "group_partition_stuck_seconds", labels, max(0, now_ms - failure.since_ms) / 1000
 
 
 def label_of(group: str) -> str:
@@ -441,6 +447,10 @@ def _read_positions(group: Group, topics: Topics) -> dict[Partition, StoredPosit
         _, partitions = topics.by_id.get(topic_id, ("", 0))
         for number in range(partitions):
             read[topic_id, number] = positions.get(number, _AT_START)
+    for partition in group.skips.keys() & read.keys():
+        offset, _, note = read[partition]
+        if (unskipped := first_unskipped(offset, group.skips[partition])) > offset:
+            read[partition] = unskipped, -1, note
     return read
 
 

@@ -280,6 +280,8 @@ _LOOKED_UP: Final = {
     "groups_not_measured": "Consumer groups beyond the limit of exported partitions, which have no metrics",
     "group_members": "Members of a consumer group",
     "group_members_stuck": "Members that commit nothing although they are alive and their lag grows",
+    "group_paused": "1 if an operator has paused the consumer group",
+    "group_partition_stuck_seconds": "How long a consumer group has been failing on one record",
     "group_reassignments_total": "Reassignments of a group's partitions since its coordinator took over",
     "group_partitions_moved_total": "Partitions that a group's reassignments have given to a member",
     "group_revocations_timed_out_total": "Members removed because they did not give partitions up in time",

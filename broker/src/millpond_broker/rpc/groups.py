@@ -15,17 +15,19 @@ import grpc
 from millpond._streams.message_writer import Messages
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownGroup
+from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL, ONCE_UPGRADED
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.disclosure import Content
 from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
-from millpond_broker.core.groups.state import Position
+from millpond_broker.core.groups.state import Failure, Position
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import PATTERN_END, gate, meter, sees_group, sees_topic, stored_pattern
+from millpond_broker.rpc.gate import PATTERN_END, gate, meter, sees, sees_group, sees_topic, stored_pattern
 from millpond_broker.rpc.streams import Stream
 
 SESSION_MS: Final = 10_000
@@ -47,6 +49,8 @@ class GroupService:
             "ListGroups": unary(pb.ListGroupsRequest, self._list),
             "DescribeGroup": unary(pb.DescribeGroupRequest, self._describe),
             "ResetOffsets": unary(pb.ResetOffsetsRequest, self._reset),
+            "PauseGroup": unary(pb.PauseGroupRequest, self._pause),
+            "SkipRecord": unary(pb.SkipRecordRequest, self._skip),
             "DeleteGroup": unary(pb.DeleteGroupRequest, self._delete),
         }
 
@@ -62,10 +66,7 @@ class GroupService:
                     quota = meter()
                     if quota is not None:
                         quota.check_group(request.join.group)
-                    join = _join_request(request.join, client_id, address)
-                    stream.join(
-                        request.request_id, join._replace(host=request.join.host, pid=request.join.pid)
-                    )
+                    stream.join(request.request_id, _join_request(request.join, client_id, address))
                 else:
                     _dispatch_request(stream, request)
 
@@ -123,15 +124,32 @@ class GroupService:
                     session_ms=member.session_ms,
                     assigned=_topic_partitions(held[member_id]),
                     is_stuck=member_id in stuck,
+                    revoked_epoch=description.revoked_epochs.get(member_id, 0),
                 )
                 for member_id, member in description.members.items()
             ],
             offsets=_offsets(description.positions),
             beginnings=description.beginnings and _beginnings_message(description.beginnings),
+            skips=_skipped_records(description.skips),
+            failures=[self._failure(request.group, *each) for each in description.failures.items()],
         )
 
-    async def _reset(self, request: pb.ResetOffsetsRequest) -> pb.ResetOffsetsResponse:
+    def _failure(self, group: str, partition: Partition, failure: Failure) -> pb.RecordFailure:
         groups = self._broker.groups()
+        topic_id, number = partition
+        topic, _ = groups.topics().by_id.get(topic_id, (None, 0))
+        is_shown = sees(Content.FAILURE_TEXTS, topic, group)
+        return pb.RecordFailure(
+            topic_id=bytes.fromhex(topic_id),
+            partition=number,
+            message=groups.failure_message(group, partition) if is_shown else "",
+            **failure._asdict(),
+        )
+
+    async def _reset(self, request: pb.ResetOffsetsRequest) -> pb.GroupChanged:
+        groups = self._broker.groups()
+        if request.reset_id:
+            self._check_level("a running group can be reset")
         beginnings = None
         if request.HasField("beginnings"):
             _require_administrator()
@@ -139,10 +157,27 @@ class GroupService:
         if request.may_create:
             await groups.name(r.ClaimName(request.group))
         positions = _positions(request.offsets)
-        await groups.ask(
-            request.group, r.ResetPositions(request.group, positions, groups.topics(), beginnings)
+        reset = r.ResetPositions(request.group, positions, groups.topics(), beginnings, request.reset_id)
+        return pb.GroupChanged(epoch=await groups.ask(request.group, reset))
+
+    async def _pause(self, request: pb.PauseGroupRequest) -> pb.GroupChanged:
+        self._check_level("a group can be paused")
+        pause = r.Pause(request.group, request.pause)
+        return pb.GroupChanged(epoch=await self._broker.groups().ask(request.group, pause))
+
+    async def _skip(self, request: pb.SkipRecordRequest) -> pb.GroupChanged:
+        self._check_level("a record can be skipped")
+        groups, record = self._broker.groups(), request.record
+        partition = (record.topic_id.hex(), record.partition)
+        timestamp = None if request.undo else record.timestamp
+        skip = r.Skip(
+            request.group, partition, record.offset, timestamp, groups.topics(), request.is_restored
         )
-        return pb.ResetOffsetsResponse()
+        return pb.GroupChanged(epoch=await groups.ask(request.group, skip))
+
+    def _check_level(self, feature: str) -> None:
+        if self._broker.metadata().feature_level < GROUP_REPAIRS_LEVEL:
+            raise InvalidRequest(reason=f"{feature} {ONCE_UPGRADED}")
 
     async def _delete(self, request: pb.DeleteGroupRequest) -> pb.DeleteGroupResponse:
         groups = self._broker.groups()
@@ -181,6 +216,9 @@ def _join_request(join: pb.JoinGroup, client_id: str, address: str) -> r.Join:
         join.session_ms if join.HasField("session_ms") else SESSION_MS,
         client_id,
         address,
+        join.host,
+        join.pid,
+        join.follows_skips,
     )
 
 
@@ -200,6 +238,11 @@ def _dispatch_request(stream: MemberStream, request: pb.MemberRequest) -> None:
             stream.ask(request_id, r.Confirm(group, member, request.confirm.epoch, partitions))
         case "fetch_offsets":
             stream.ask(request_id, r.FetchPositions(group, _partitions(request.fetch_offsets.partitions)))
+        case "failure":
+            it = request.failure.failure
+            place = (it.topic_id.hex(), it.partition), it.offset
+            report = r.ReportFailure(group, member, request.failure.epoch, *place, it.error_type, it.message)
+            stream.ask(request_id, report)
         case "leave":
             stream.ask(request_id, r.Leave(group, (member,)))
         case _:
@@ -256,8 +299,10 @@ def _response(response: Response) -> pb.MemberResponse:
         case Committed(fenced, is_renewed):
             result = pb.CommitOffsetsResult(fenced=_topic_partitions(fenced), is_renewed=is_renewed)
             return pb.MemberResponse(request_id=request_id, commit=result)
-        case dict():
-            offsets = pb.GroupOffsets(offsets=_offsets(reply))
+        case r.Resumption(positions, skips, reset_id):
+            offsets = pb.GroupOffsets(
+                offsets=_offsets(positions), skips=_skipped_records(skips), reset_id=reset_id
+            )
             return pb.MemberResponse(request_id=request_id, offsets=offsets)
     return pb.MemberResponse(request_id=request_id)
 
@@ -282,6 +327,16 @@ def _offsets(positions: Mapping[Partition, Position]) -> list[pb.GroupOffset]:
             note=position.note,
         )
         for (topic_id, number), position in positions.items()
+    ]
+
+
+def _skipped_records(skips: Mapping[Partition, Mapping[int, int]]) -> list[pb.SkippedRecord]:
+    return [
+        pb.SkippedRecord(
+            topic_id=bytes.fromhex(topic_id), partition=number, offset=offset, timestamp=timestamp
+        )
+        for (topic_id, number), timestamps in skips.items()
+        for offset, timestamp in timestamps.items()
     ]
 
 

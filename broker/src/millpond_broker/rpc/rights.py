@@ -194,6 +194,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "GroupService/ListGroups": _served(MethodRights(note=_FILTERED_NOTE)),
         "GroupService/DescribeGroup": _served(MethodRights((_group(_DESCRIBE),))),
         "GroupService/ResetOffsets": MethodRights((_group(_ADMINISTER),)),
+        "GroupService/PauseGroup": MethodRights((_group(_ADMINISTER),)),
+        "GroupService/SkipRecord": MethodRights((_group(_ADMINISTER),)),
         "GroupService/DeleteGroup": MethodRights((_group(_ADMINISTER),)),
         "QueueService/Work": MethodRights(
             (_group(_READ, "worker.group"),), each=_READ, note=_DEAD_LETTER_NOTE

@@ -157,10 +157,168 @@ func (x *GroupOffset) GetNote() string {
 	return ""
 }
 
+// A record that the group's members leave out.
+type SkippedRecord struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicId   []byte                 `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset    int64                  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// A record with another timestamp is not skipped: it has taken the offset of one that the log has lost.
+	Timestamp     int64 `protobuf:"varint,4,opt,name=timestamp,proto3" json:"timestamp,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkippedRecord) Reset() {
+	*x = SkippedRecord{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkippedRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkippedRecord) ProtoMessage() {}
+
+func (x *SkippedRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkippedRecord.ProtoReflect.Descriptor instead.
+func (*SkippedRecord) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SkippedRecord) GetTopicId() []byte {
+	if x != nil {
+		return x.TopicId
+	}
+	return nil
+}
+
+func (x *SkippedRecord) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *SkippedRecord) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *SkippedRecord) GetTimestamp() int64 {
+	if x != nil {
+		return x.Timestamp
+	}
+	return 0
+}
+
+// A record that a member has failed to process.
+type RecordFailure struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicId   []byte                 `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset    int64                  `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The name of the error's class.
+	ErrorType string `protobuf:"bytes,4,opt,name=error_type,json=errorType,proto3" json:"error_type,omitempty"`
+	// Empty in a description if the caller may not see it, and after an erasure or the coordinator's failover.
+	Message string `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`
+	// Only in a description: when the first failure on this record was reported, in ms since 1970.
+	SinceMs       int64 `protobuf:"varint,6,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordFailure) Reset() {
+	*x = RecordFailure{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordFailure) ProtoMessage() {}
+
+func (x *RecordFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordFailure.ProtoReflect.Descriptor instead.
+func (*RecordFailure) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RecordFailure) GetTopicId() []byte {
+	if x != nil {
+		return x.TopicId
+	}
+	return nil
+}
+
+func (x *RecordFailure) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *RecordFailure) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *RecordFailure) GetErrorType() string {
+	if x != nil {
+		return x.ErrorType
+	}
+	return ""
+}
+
+func (x *RecordFailure) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *RecordFailure) GetSinceMs() int64 {
+	if x != nil {
+		return x.SinceMs
+	}
+	return 0
+}
+
 type MemberRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the member and echoed in the response. Requests are processed in order. 0: a commit that needs
-	// no response, because a later commit repeats it.
+	// Chosen by the member and echoed in the response. Requests are processed in order. 0: no response is
+	// needed, as for a commit that a later one repeats.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// Types that are valid to be assigned to Request:
 	//
@@ -170,6 +328,7 @@ type MemberRequest struct {
 	//	*MemberRequest_Confirm
 	//	*MemberRequest_FetchOffsets
 	//	*MemberRequest_Leave
+	//	*MemberRequest_Failure
 	Request       isMemberRequest_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -177,7 +336,7 @@ type MemberRequest struct {
 
 func (x *MemberRequest) Reset() {
 	*x = MemberRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[2]
+	mi := &file_millpond_v1_groups_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -189,7 +348,7 @@ func (x *MemberRequest) String() string {
 func (*MemberRequest) ProtoMessage() {}
 
 func (x *MemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[2]
+	mi := &file_millpond_v1_groups_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -202,7 +361,7 @@ func (x *MemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberRequest.ProtoReflect.Descriptor instead.
 func (*MemberRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{2}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MemberRequest) GetRequestId() uint64 {
@@ -273,6 +432,15 @@ func (x *MemberRequest) GetLeave() *LeaveGroup {
 	return nil
 }
 
+func (x *MemberRequest) GetFailure() *ReportFailure {
+	if x != nil {
+		if x, ok := x.Request.(*MemberRequest_Failure); ok {
+			return x.Failure
+		}
+	}
+	return nil
+}
+
 type isMemberRequest_Request interface {
 	isMemberRequest_Request()
 }
@@ -301,6 +469,10 @@ type MemberRequest_Leave struct {
 	Leave *LeaveGroup `protobuf:"bytes,7,opt,name=leave,proto3,oneof"`
 }
 
+type MemberRequest_Failure struct {
+	Failure *ReportFailure `protobuf:"bytes,8,opt,name=failure,proto3,oneof"`
+}
+
 func (*MemberRequest_Join) isMemberRequest_Request() {}
 
 func (*MemberRequest_Heartbeat) isMemberRequest_Request() {}
@@ -312,6 +484,8 @@ func (*MemberRequest_Confirm) isMemberRequest_Request() {}
 func (*MemberRequest_FetchOffsets) isMemberRequest_Request() {}
 
 func (*MemberRequest_Leave) isMemberRequest_Request() {}
+
+func (*MemberRequest_Failure) isMemberRequest_Request() {}
 
 type MemberResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -332,7 +506,7 @@ type MemberResponse struct {
 
 func (x *MemberResponse) Reset() {
 	*x = MemberResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[3]
+	mi := &file_millpond_v1_groups_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -344,7 +518,7 @@ func (x *MemberResponse) String() string {
 func (*MemberResponse) ProtoMessage() {}
 
 func (x *MemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[3]
+	mi := &file_millpond_v1_groups_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -357,7 +531,7 @@ func (x *MemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberResponse.ProtoReflect.Descriptor instead.
 func (*MemberResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{3}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MemberResponse) GetRequestId() uint64 {
@@ -464,15 +638,17 @@ type JoinGroup struct {
 	// Absent: 10,000.
 	SessionMs *uint32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3,oneof" json:"session_ms,omitempty"`
 	// The member's host name and process id, for operators.
-	Host          string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
-	Pid           uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
+	Host string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
+	Pid  uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
+	// The member leaves out the records in `GroupOffsets.skips`. Needs feature level 29.
+	FollowsSkips  bool `protobuf:"varint,12,opt,name=follows_skips,json=followsSkips,proto3" json:"follows_skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JoinGroup) Reset() {
 	*x = JoinGroup{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[4]
+	mi := &file_millpond_v1_groups_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +660,7 @@ func (x *JoinGroup) String() string {
 func (*JoinGroup) ProtoMessage() {}
 
 func (x *JoinGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[4]
+	mi := &file_millpond_v1_groups_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +673,7 @@ func (x *JoinGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinGroup.ProtoReflect.Descriptor instead.
 func (*JoinGroup) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{4}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *JoinGroup) GetGroup() string {
@@ -577,6 +753,13 @@ func (x *JoinGroup) GetPid() uint32 {
 	return 0
 }
 
+func (x *JoinGroup) GetFollowsSkips() bool {
+	if x != nil {
+		return x.FollowsSkips
+	}
+	return false
+}
+
 // The member's full assignment, in response to `join`. Later updates are sent as changes.
 type GroupAssignment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -591,7 +774,7 @@ type GroupAssignment struct {
 
 func (x *GroupAssignment) Reset() {
 	*x = GroupAssignment{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[5]
+	mi := &file_millpond_v1_groups_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +786,7 @@ func (x *GroupAssignment) String() string {
 func (*GroupAssignment) ProtoMessage() {}
 
 func (x *GroupAssignment) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[5]
+	mi := &file_millpond_v1_groups_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +799,7 @@ func (x *GroupAssignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupAssignment.ProtoReflect.Descriptor instead.
 func (*GroupAssignment) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{5}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GroupAssignment) GetEpoch() int64 {
@@ -655,7 +838,7 @@ type AssignmentChange struct {
 
 func (x *AssignmentChange) Reset() {
 	*x = AssignmentChange{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[6]
+	mi := &file_millpond_v1_groups_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -667,7 +850,7 @@ func (x *AssignmentChange) String() string {
 func (*AssignmentChange) ProtoMessage() {}
 
 func (x *AssignmentChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[6]
+	mi := &file_millpond_v1_groups_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -680,7 +863,7 @@ func (x *AssignmentChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentChange.ProtoReflect.Descriptor instead.
 func (*AssignmentChange) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{6}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AssignmentChange) GetEpoch() int64 {
@@ -721,7 +904,7 @@ type MemberHeartbeat struct {
 
 func (x *MemberHeartbeat) Reset() {
 	*x = MemberHeartbeat{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[7]
+	mi := &file_millpond_v1_groups_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -733,7 +916,7 @@ func (x *MemberHeartbeat) String() string {
 func (*MemberHeartbeat) ProtoMessage() {}
 
 func (x *MemberHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[7]
+	mi := &file_millpond_v1_groups_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -746,7 +929,7 @@ func (x *MemberHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberHeartbeat.ProtoReflect.Descriptor instead.
 func (*MemberHeartbeat) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{7}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{9}
 }
 
 type ConfirmRevoked struct {
@@ -759,7 +942,7 @@ type ConfirmRevoked struct {
 
 func (x *ConfirmRevoked) Reset() {
 	*x = ConfirmRevoked{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[8]
+	mi := &file_millpond_v1_groups_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +954,7 @@ func (x *ConfirmRevoked) String() string {
 func (*ConfirmRevoked) ProtoMessage() {}
 
 func (x *ConfirmRevoked) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[8]
+	mi := &file_millpond_v1_groups_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +967,7 @@ func (x *ConfirmRevoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRevoked.ProtoReflect.Descriptor instead.
 func (*ConfirmRevoked) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{8}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ConfirmRevoked) GetEpoch() int64 {
@@ -814,7 +997,7 @@ type CommitOffsets struct {
 
 func (x *CommitOffsets) Reset() {
 	*x = CommitOffsets{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[9]
+	mi := &file_millpond_v1_groups_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -826,7 +1009,7 @@ func (x *CommitOffsets) String() string {
 func (*CommitOffsets) ProtoMessage() {}
 
 func (x *CommitOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[9]
+	mi := &file_millpond_v1_groups_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -839,7 +1022,7 @@ func (x *CommitOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsets.ProtoReflect.Descriptor instead.
 func (*CommitOffsets) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{9}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CommitOffsets) GetEpoch() int64 {
@@ -876,7 +1059,7 @@ type CommitInTransactionRequest struct {
 
 func (x *CommitInTransactionRequest) Reset() {
 	*x = CommitInTransactionRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[10]
+	mi := &file_millpond_v1_groups_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +1071,7 @@ func (x *CommitInTransactionRequest) String() string {
 func (*CommitInTransactionRequest) ProtoMessage() {}
 
 func (x *CommitInTransactionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[10]
+	mi := &file_millpond_v1_groups_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +1084,7 @@ func (x *CommitInTransactionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitInTransactionRequest.ProtoReflect.Descriptor instead.
 func (*CommitInTransactionRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{10}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CommitInTransactionRequest) GetGroup() string {
@@ -954,7 +1137,7 @@ type CommitUnsubscribedRequest struct {
 
 func (x *CommitUnsubscribedRequest) Reset() {
 	*x = CommitUnsubscribedRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[11]
+	mi := &file_millpond_v1_groups_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -966,7 +1149,7 @@ func (x *CommitUnsubscribedRequest) String() string {
 func (*CommitUnsubscribedRequest) ProtoMessage() {}
 
 func (x *CommitUnsubscribedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[11]
+	mi := &file_millpond_v1_groups_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -979,7 +1162,7 @@ func (x *CommitUnsubscribedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitUnsubscribedRequest.ProtoReflect.Descriptor instead.
 func (*CommitUnsubscribedRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{11}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CommitUnsubscribedRequest) GetGroup() string {
@@ -1030,7 +1213,7 @@ type CommitOffsetsResult struct {
 
 func (x *CommitOffsetsResult) Reset() {
 	*x = CommitOffsetsResult{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[12]
+	mi := &file_millpond_v1_groups_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1042,7 +1225,7 @@ func (x *CommitOffsetsResult) String() string {
 func (*CommitOffsetsResult) ProtoMessage() {}
 
 func (x *CommitOffsetsResult) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[12]
+	mi := &file_millpond_v1_groups_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1055,7 +1238,7 @@ func (x *CommitOffsetsResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitOffsetsResult.ProtoReflect.Descriptor instead.
 func (*CommitOffsetsResult) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{12}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CommitOffsetsResult) GetFenced() []*TopicPartitions {
@@ -1081,7 +1264,7 @@ type FetchGroupOffsets struct {
 
 func (x *FetchGroupOffsets) Reset() {
 	*x = FetchGroupOffsets{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[13]
+	mi := &file_millpond_v1_groups_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1276,7 @@ func (x *FetchGroupOffsets) String() string {
 func (*FetchGroupOffsets) ProtoMessage() {}
 
 func (x *FetchGroupOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[13]
+	mi := &file_millpond_v1_groups_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1289,7 @@ func (x *FetchGroupOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchGroupOffsets.ProtoReflect.Descriptor instead.
 func (*FetchGroupOffsets) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{13}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FetchGroupOffsets) GetPartitions() []*TopicPartitions {
@@ -1119,14 +1302,17 @@ func (x *FetchGroupOffsets) GetPartitions() []*TopicPartitions {
 type GroupOffsets struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Partitions that have no committed offset are omitted.
-	Offsets       []*GroupOffset `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Offsets []*GroupOffset   `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Skips   []*SkippedRecord `protobuf:"bytes,2,rep,name=skips,proto3" json:"skips,omitempty"`
+	// Identifies the group's latest reset. If it has changed, the member must not commit what it read before.
+	ResetId       uint64 `protobuf:"fixed64,3,opt,name=reset_id,json=resetId,proto3" json:"reset_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupOffsets) Reset() {
 	*x = GroupOffsets{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[14]
+	mi := &file_millpond_v1_groups_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1138,7 +1324,7 @@ func (x *GroupOffsets) String() string {
 func (*GroupOffsets) ProtoMessage() {}
 
 func (x *GroupOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[14]
+	mi := &file_millpond_v1_groups_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1151,12 +1337,79 @@ func (x *GroupOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupOffsets.ProtoReflect.Descriptor instead.
 func (*GroupOffsets) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{14}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GroupOffsets) GetOffsets() []*GroupOffset {
 	if x != nil {
 		return x.Offsets
+	}
+	return nil
+}
+
+func (x *GroupOffsets) GetSkips() []*SkippedRecord {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
+func (x *GroupOffsets) GetResetId() uint64 {
+	if x != nil {
+		return x.ResetId
+	}
+	return 0
+}
+
+// Needs feature level 29.
+type ReportFailure struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epoch         int64                  `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Failure       *RecordFailure         `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportFailure) Reset() {
+	*x = ReportFailure{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportFailure) ProtoMessage() {}
+
+func (x *ReportFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportFailure.ProtoReflect.Descriptor instead.
+func (*ReportFailure) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ReportFailure) GetEpoch() int64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ReportFailure) GetFailure() *RecordFailure {
+	if x != nil {
+		return x.Failure
 	}
 	return nil
 }
@@ -1170,7 +1423,7 @@ type LeaveGroup struct {
 
 func (x *LeaveGroup) Reset() {
 	*x = LeaveGroup{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[15]
+	mi := &file_millpond_v1_groups_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1435,7 @@ func (x *LeaveGroup) String() string {
 func (*LeaveGroup) ProtoMessage() {}
 
 func (x *LeaveGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[15]
+	mi := &file_millpond_v1_groups_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1448,7 @@ func (x *LeaveGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveGroup.ProtoReflect.Descriptor instead.
 func (*LeaveGroup) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{15}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{18}
 }
 
 type ListGroupsRequest struct {
@@ -1210,7 +1463,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[16]
+	mi := &file_millpond_v1_groups_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1475,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[16]
+	mi := &file_millpond_v1_groups_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1488,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{16}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListGroupsRequest) GetPartitions() []uint32 {
@@ -1254,7 +1507,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[17]
+	mi := &file_millpond_v1_groups_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1266,7 +1519,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[17]
+	mi := &file_millpond_v1_groups_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1279,7 +1532,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{17}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupListing {
@@ -1294,7 +1547,7 @@ type GroupListing struct {
 	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// "consumers" or "workers".
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
-	// "empty", "rebalancing" or "stable".
+	// "paused", "empty", "rebalancing" or "stable".
 	State         string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Members       uint32 `protobuf:"varint,4,opt,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1303,7 +1556,7 @@ type GroupListing struct {
 
 func (x *GroupListing) Reset() {
 	*x = GroupListing{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[18]
+	mi := &file_millpond_v1_groups_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1315,7 +1568,7 @@ func (x *GroupListing) String() string {
 func (*GroupListing) ProtoMessage() {}
 
 func (x *GroupListing) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[18]
+	mi := &file_millpond_v1_groups_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1328,7 +1581,7 @@ func (x *GroupListing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupListing.ProtoReflect.Descriptor instead.
 func (*GroupListing) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{18}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GroupListing) GetGroup() string {
@@ -1372,7 +1625,7 @@ type GroupBeginnings struct {
 
 func (x *GroupBeginnings) Reset() {
 	*x = GroupBeginnings{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	mi := &file_millpond_v1_groups_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1637,7 @@ func (x *GroupBeginnings) String() string {
 func (*GroupBeginnings) ProtoMessage() {}
 
 func (x *GroupBeginnings) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	mi := &file_millpond_v1_groups_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1650,7 @@ func (x *GroupBeginnings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupBeginnings.ProtoReflect.Descriptor instead.
 func (*GroupBeginnings) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{19}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GroupBeginnings) GetTopics() []*KnownTopic {
@@ -1427,7 +1680,7 @@ type KnownTopic struct {
 
 func (x *KnownTopic) Reset() {
 	*x = KnownTopic{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	mi := &file_millpond_v1_groups_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1439,7 +1692,7 @@ func (x *KnownTopic) String() string {
 func (*KnownTopic) ProtoMessage() {}
 
 func (x *KnownTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	mi := &file_millpond_v1_groups_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1452,7 +1705,7 @@ func (x *KnownTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KnownTopic.ProtoReflect.Descriptor instead.
 func (*KnownTopic) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{20}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *KnownTopic) GetName() string {
@@ -1486,7 +1739,7 @@ type DescribeGroupRequest struct {
 
 func (x *DescribeGroupRequest) Reset() {
 	*x = DescribeGroupRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[21]
+	mi := &file_millpond_v1_groups_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1498,7 +1751,7 @@ func (x *DescribeGroupRequest) String() string {
 func (*DescribeGroupRequest) ProtoMessage() {}
 
 func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[21]
+	mi := &file_millpond_v1_groups_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1511,7 +1764,7 @@ func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeGroupRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DescribeGroupRequest) GetGroup() string {
@@ -1535,13 +1788,15 @@ type DescribeGroupResponse struct {
 	Members       []*GroupMember         `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
 	Offsets       []*GroupOffset         `protobuf:"bytes,4,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	Beginnings    *GroupBeginnings       `protobuf:"bytes,5,opt,name=beginnings,proto3" json:"beginnings,omitempty"`
+	Skips         []*SkippedRecord       `protobuf:"bytes,6,rep,name=skips,proto3" json:"skips,omitempty"`
+	Failures      []*RecordFailure       `protobuf:"bytes,7,rep,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeGroupResponse) Reset() {
 	*x = DescribeGroupResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[22]
+	mi := &file_millpond_v1_groups_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1808,7 @@ func (x *DescribeGroupResponse) String() string {
 func (*DescribeGroupResponse) ProtoMessage() {}
 
 func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[22]
+	mi := &file_millpond_v1_groups_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1821,7 @@ func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeGroupResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DescribeGroupResponse) GetGroup() *GroupListing {
@@ -1604,6 +1859,20 @@ func (x *DescribeGroupResponse) GetBeginnings() *GroupBeginnings {
 	return nil
 }
 
+func (x *DescribeGroupResponse) GetSkips() []*SkippedRecord {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
+func (x *DescribeGroupResponse) GetFailures() []*RecordFailure {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
 type GroupMember struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	MemberId  string                 `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
@@ -1617,15 +1886,17 @@ type GroupMember struct {
 	// The member has committed nothing for a minute, although its heartbeats arrive and its lag is growing.
 	IsStuck bool `protobuf:"varint,9,opt,name=is_stuck,json=isStuck,proto3" json:"is_stuck,omitempty"`
 	// As the member reported them. Empty and 0: unknown.
-	Host          string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
-	Pid           uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
+	Host string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
+	Pid  uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
+	// The epoch of the oldest revocation that the member has not confirmed. 0: there is none.
+	RevokedEpoch  int64 `protobuf:"varint,12,opt,name=revoked_epoch,json=revokedEpoch,proto3" json:"revoked_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[23]
+	mi := &file_millpond_v1_groups_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1637,7 +1908,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[23]
+	mi := &file_millpond_v1_groups_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1650,7 +1921,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GroupMember) GetMemberId() string {
@@ -1730,6 +2001,13 @@ func (x *GroupMember) GetPid() uint32 {
 	return 0
 }
 
+func (x *GroupMember) GetRevokedEpoch() int64 {
+	if x != nil {
+		return x.RevokedEpoch
+	}
+	return 0
+}
+
 type ResetOffsetsRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Group   string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
@@ -1737,14 +2015,16 @@ type ResetOffsetsRequest struct {
 	// Whether to create the group if it does not exist.
 	MayCreate bool `protobuf:"varint,3,opt,name=may_create,json=mayCreate,proto3" json:"may_create,omitempty"`
 	// Merged into the group's existing beginnings.
-	Beginnings    *GroupBeginnings `protobuf:"bytes,4,opt,name=beginnings,proto3" json:"beginnings,omitempty"`
+	Beginnings *GroupBeginnings `protobuf:"bytes,4,opt,name=beginnings,proto3" json:"beginnings,omitempty"`
+	// A random number, the same if the request is repeated. 0: the group must have no members.
+	ResetId       uint64 `protobuf:"fixed64,5,opt,name=reset_id,json=resetId,proto3" json:"reset_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ResetOffsetsRequest) Reset() {
 	*x = ResetOffsetsRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[24]
+	mi := &file_millpond_v1_groups_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +2036,7 @@ func (x *ResetOffsetsRequest) String() string {
 func (*ResetOffsetsRequest) ProtoMessage() {}
 
 func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[24]
+	mi := &file_millpond_v1_groups_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +2049,7 @@ func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ResetOffsetsRequest) GetGroup() string {
@@ -1800,27 +2080,37 @@ func (x *ResetOffsetsRequest) GetBeginnings() *GroupBeginnings {
 	return nil
 }
 
-type ResetOffsetsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+func (x *ResetOffsetsRequest) GetResetId() uint64 {
+	if x != nil {
+		return x.ResetId
+	}
+	return 0
+}
+
+type PauseGroupRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Group string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// False: resume the group.
+	Pause         bool `protobuf:"varint,2,opt,name=pause,proto3" json:"pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ResetOffsetsResponse) Reset() {
-	*x = ResetOffsetsResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[25]
+func (x *PauseGroupRequest) Reset() {
+	*x = PauseGroupRequest{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ResetOffsetsResponse) String() string {
+func (x *PauseGroupRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ResetOffsetsResponse) ProtoMessage() {}
+func (*PauseGroupRequest) ProtoMessage() {}
 
-func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[25]
+func (x *PauseGroupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,9 +2121,138 @@ func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ResetOffsetsResponse.ProtoReflect.Descriptor instead.
-func (*ResetOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{25}
+// Deprecated: Use PauseGroupRequest.ProtoReflect.Descriptor instead.
+func (*PauseGroupRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *PauseGroupRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *PauseGroupRequest) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
+}
+
+type SkipRecordRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Group  string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Record *SkippedRecord         `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
+	// Remove the skip at this offset, whatever its timestamp.
+	Undo bool `protobuf:"varint,3,opt,name=undo,proto3" json:"undo,omitempty"`
+	// The skip comes from another cluster, so the group need not have had a member that follows skips.
+	IsRestored    bool `protobuf:"varint,4,opt,name=is_restored,json=isRestored,proto3" json:"is_restored,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkipRecordRequest) Reset() {
+	*x = SkipRecordRequest{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkipRecordRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkipRecordRequest) ProtoMessage() {}
+
+func (x *SkipRecordRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkipRecordRequest.ProtoReflect.Descriptor instead.
+func (*SkipRecordRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SkipRecordRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SkipRecordRequest) GetRecord() *SkippedRecord {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *SkipRecordRequest) GetUndo() bool {
+	if x != nil {
+		return x.Undo
+	}
+	return false
+}
+
+func (x *SkipRecordRequest) GetIsRestored() bool {
+	if x != nil {
+		return x.IsRestored
+	}
+	return false
+}
+
+type GroupChanged struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The members have followed once none has a `revoked_epoch` from 1 up to this.
+	Epoch         int64 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupChanged) Reset() {
+	*x = GroupChanged{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupChanged) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupChanged) ProtoMessage() {}
+
+func (x *GroupChanged) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupChanged.ProtoReflect.Descriptor instead.
+func (*GroupChanged) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *GroupChanged) GetEpoch() int64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 type DeleteGroupRequest struct {
@@ -1845,7 +2264,7 @@ type DeleteGroupRequest struct {
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[26]
+	mi := &file_millpond_v1_groups_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1857,7 +2276,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[26]
+	mi := &file_millpond_v1_groups_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1870,7 +2289,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeleteGroupRequest) GetGroup() string {
@@ -1888,7 +2307,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[27]
+	mi := &file_millpond_v1_groups_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1900,7 +2319,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[27]
+	mi := &file_millpond_v1_groups_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1913,7 +2332,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{32}
 }
 
 var File_millpond_v1_groups_proto protoreflect.FileDescriptor
@@ -1933,7 +2352,20 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"nextOffset\x12&\n" +
 	"\fleader_epoch\x18\x04 \x01(\x05H\x00R\vleaderEpoch\x88\x01\x01\x12\x12\n" +
 	"\x04note\x18\x05 \x01(\tR\x04noteB\x0f\n" +
-	"\r_leader_epoch\"\x8c\x03\n" +
+	"\r_leader_epoch\"~\n" +
+	"\rSkippedRecord\x12\x19\n" +
+	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x1c\n" +
+	"\ttimestamp\x18\x04 \x01(\x03R\ttimestamp\"\xb4\x01\n" +
+	"\rRecordFailure\x12\x19\n" +
+	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x1d\n" +
+	"\n" +
+	"error_type\x18\x04 \x01(\tR\terrorType\x12\x18\n" +
+	"\amessage\x18\x05 \x01(\tR\amessage\x12\x19\n" +
+	"\bsince_ms\x18\x06 \x01(\x03R\asinceMs\"\xc4\x03\n" +
 	"\rMemberRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
@@ -1942,7 +2374,8 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x06commit\x18\x04 \x01(\v2\x1a.millpond.v1.CommitOffsetsH\x00R\x06commit\x127\n" +
 	"\aconfirm\x18\x05 \x01(\v2\x1b.millpond.v1.ConfirmRevokedH\x00R\aconfirm\x12E\n" +
 	"\rfetch_offsets\x18\x06 \x01(\v2\x1e.millpond.v1.FetchGroupOffsetsH\x00R\ffetchOffsets\x12/\n" +
-	"\x05leave\x18\a \x01(\v2\x17.millpond.v1.LeaveGroupH\x00R\x05leaveB\t\n" +
+	"\x05leave\x18\a \x01(\v2\x17.millpond.v1.LeaveGroupH\x00R\x05leave\x126\n" +
+	"\afailure\x18\b \x01(\v2\x1a.millpond.v1.ReportFailureH\x00R\afailureB\t\n" +
 	"\arequest\"\xd7\x02\n" +
 	"\x0eMemberResponse\x12\x1d\n" +
 	"\n" +
@@ -1955,7 +2388,7 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x06commit\x18\x05 \x01(\v2 .millpond.v1.CommitOffsetsResultH\x00R\x06commit\x125\n" +
 	"\aoffsets\x18\x06 \x01(\v2\x19.millpond.v1.GroupOffsetsH\x00R\aoffsetsB\n" +
 	"\n" +
-	"\bresponse\"\xe1\x02\n" +
+	"\bresponse\"\x86\x03\n" +
 	"\tJoinGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x16\n" +
@@ -1969,7 +2402,8 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"session_ms\x18\t \x01(\rH\x00R\tsessionMs\x88\x01\x01\x12\x12\n" +
 	"\x04host\x18\n" +
 	" \x01(\tR\x04host\x12\x10\n" +
-	"\x03pid\x18\v \x01(\rR\x03pidB\r\n" +
+	"\x03pid\x18\v \x01(\rR\x03pid\x12#\n" +
+	"\rfollows_skips\x18\f \x01(\bR\ffollowsSkipsB\r\n" +
 	"\v_session_ms\"\x99\x01\n" +
 	"\x0fGroupAssignment\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x128\n" +
@@ -2012,9 +2446,14 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x11FetchGroupOffsets\x12<\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\v2\x1c.millpond.v1.TopicPartitionsR\n" +
-	"partitions\"B\n" +
+	"partitions\"\x93\x01\n" +
 	"\fGroupOffsets\x122\n" +
-	"\aoffsets\x18\x01 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\"\f\n" +
+	"\aoffsets\x18\x01 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x120\n" +
+	"\x05skips\x18\x02 \x03(\v2\x1a.millpond.v1.SkippedRecordR\x05skips\x12\x1d\n" +
+	"\breset_id\x18\x03 \x01(\x06B\x020\x01R\aresetId\"[\n" +
+	"\rReportFailure\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x124\n" +
+	"\afailure\x18\x02 \x01(\v2\x1a.millpond.v1.RecordFailureR\afailure\"\f\n" +
 	"\n" +
 	"LeaveGroup\"3\n" +
 	"\x11ListGroupsRequest\x12\x1e\n" +
@@ -2040,7 +2479,7 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"partitions\"U\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12'\n" +
-	"\x0fwith_beginnings\x18\x02 \x01(\bR\x0ewithBeginnings\"\x84\x02\n" +
+	"\x0fwith_beginnings\x18\x02 \x01(\bR\x0ewithBeginnings\"\xee\x02\n" +
 	"\x15DescribeGroupResponse\x12/\n" +
 	"\x05group\x18\x01 \x01(\v2\x19.millpond.v1.GroupListingR\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x03R\x05epoch\x122\n" +
@@ -2048,7 +2487,9 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\aoffsets\x18\x04 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12<\n" +
 	"\n" +
 	"beginnings\x18\x05 \x01(\v2\x1c.millpond.v1.GroupBeginningsR\n" +
-	"beginnings\"\xc9\x02\n" +
+	"beginnings\x120\n" +
+	"\x05skips\x18\x06 \x03(\v2\x1a.millpond.v1.SkippedRecordR\x05skips\x126\n" +
+	"\bfailures\x18\a \x03(\v2\x1a.millpond.v1.RecordFailureR\bfailures\"\xee\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x18\n" +
@@ -2062,7 +2503,8 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\bis_stuck\x18\t \x01(\bR\aisStuck\x12\x12\n" +
 	"\x04host\x18\n" +
 	" \x01(\tR\x04host\x12\x10\n" +
-	"\x03pid\x18\v \x01(\rR\x03pid\"\xbc\x01\n" +
+	"\x03pid\x18\v \x01(\rR\x03pid\x12#\n" +
+	"\rrevoked_epoch\x18\f \x01(\x03R\frevokedEpoch\"\xdb\x01\n" +
 	"\x13ResetOffsetsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12\x1d\n" +
@@ -2070,19 +2512,34 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"may_create\x18\x03 \x01(\bR\tmayCreate\x12<\n" +
 	"\n" +
 	"beginnings\x18\x04 \x01(\v2\x1c.millpond.v1.GroupBeginningsR\n" +
-	"beginnings\"\x16\n" +
-	"\x14ResetOffsetsResponse\"*\n" +
+	"beginnings\x12\x1d\n" +
+	"\breset_id\x18\x05 \x01(\x06B\x020\x01R\aresetId\"?\n" +
+	"\x11PauseGroupRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05pause\x18\x02 \x01(\bR\x05pause\"\x92\x01\n" +
+	"\x11SkipRecordRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
+	"\x06record\x18\x02 \x01(\v2\x1a.millpond.v1.SkippedRecordR\x06record\x12\x12\n" +
+	"\x04undo\x18\x03 \x01(\bR\x04undo\x12\x1f\n" +
+	"\vis_restored\x18\x04 \x01(\bR\n" +
+	"isRestored\"$\n" +
+	"\fGroupChanged\x12\x14\n" +
+	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\"*\n" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x15\n" +
-	"\x13DeleteGroupResponse2\xe3\x04\n" +
+	"\x13DeleteGroupResponse2\xed\x05\n" +
 	"\fGroupService\x12C\n" +
 	"\x04Join\x12\x1a.millpond.v1.MemberRequest\x1a\x1b.millpond.v1.MemberResponse(\x010\x01\x12`\n" +
 	"\x13CommitInTransaction\x12'.millpond.v1.CommitInTransactionRequest\x1a .millpond.v1.CommitOffsetsResult\x12^\n" +
 	"\x12CommitUnsubscribed\x12&.millpond.v1.CommitUnsubscribedRequest\x1a .millpond.v1.CommitOffsetsResult\x12M\n" +
 	"\n" +
 	"ListGroups\x12\x1e.millpond.v1.ListGroupsRequest\x1a\x1f.millpond.v1.ListGroupsResponse\x12V\n" +
-	"\rDescribeGroup\x12!.millpond.v1.DescribeGroupRequest\x1a\".millpond.v1.DescribeGroupResponse\x12S\n" +
-	"\fResetOffsets\x12 .millpond.v1.ResetOffsetsRequest\x1a!.millpond.v1.ResetOffsetsResponse\x12P\n" +
+	"\rDescribeGroup\x12!.millpond.v1.DescribeGroupRequest\x1a\".millpond.v1.DescribeGroupResponse\x12K\n" +
+	"\fResetOffsets\x12 .millpond.v1.ResetOffsetsRequest\x1a\x19.millpond.v1.GroupChanged\x12G\n" +
+	"\n" +
+	"PauseGroup\x12\x1e.millpond.v1.PauseGroupRequest\x1a\x19.millpond.v1.GroupChanged\x12G\n" +
+	"\n" +
+	"SkipRecord\x12\x1e.millpond.v1.SkipRecordRequest\x1a\x19.millpond.v1.GroupChanged\x12P\n" +
 	"\vDeleteGroup\x12\x1f.millpond.v1.DeleteGroupRequest\x1a .millpond.v1.DeleteGroupResponseb\x06proto3"
 
 var (
@@ -2097,90 +2554,105 @@ func file_millpond_v1_groups_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_groups_proto_rawDescData
 }
 
-var file_millpond_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millpond_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_millpond_v1_groups_proto_goTypes = []any{
 	(*TopicPartitions)(nil),            // 0: millpond.v1.TopicPartitions
 	(*GroupOffset)(nil),                // 1: millpond.v1.GroupOffset
-	(*MemberRequest)(nil),              // 2: millpond.v1.MemberRequest
-	(*MemberResponse)(nil),             // 3: millpond.v1.MemberResponse
-	(*JoinGroup)(nil),                  // 4: millpond.v1.JoinGroup
-	(*GroupAssignment)(nil),            // 5: millpond.v1.GroupAssignment
-	(*AssignmentChange)(nil),           // 6: millpond.v1.AssignmentChange
-	(*MemberHeartbeat)(nil),            // 7: millpond.v1.MemberHeartbeat
-	(*ConfirmRevoked)(nil),             // 8: millpond.v1.ConfirmRevoked
-	(*CommitOffsets)(nil),              // 9: millpond.v1.CommitOffsets
-	(*CommitInTransactionRequest)(nil), // 10: millpond.v1.CommitInTransactionRequest
-	(*CommitUnsubscribedRequest)(nil),  // 11: millpond.v1.CommitUnsubscribedRequest
-	(*CommitOffsetsResult)(nil),        // 12: millpond.v1.CommitOffsetsResult
-	(*FetchGroupOffsets)(nil),          // 13: millpond.v1.FetchGroupOffsets
-	(*GroupOffsets)(nil),               // 14: millpond.v1.GroupOffsets
-	(*LeaveGroup)(nil),                 // 15: millpond.v1.LeaveGroup
-	(*ListGroupsRequest)(nil),          // 16: millpond.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),         // 17: millpond.v1.ListGroupsResponse
-	(*GroupListing)(nil),               // 18: millpond.v1.GroupListing
-	(*GroupBeginnings)(nil),            // 19: millpond.v1.GroupBeginnings
-	(*KnownTopic)(nil),                 // 20: millpond.v1.KnownTopic
-	(*DescribeGroupRequest)(nil),       // 21: millpond.v1.DescribeGroupRequest
-	(*DescribeGroupResponse)(nil),      // 22: millpond.v1.DescribeGroupResponse
-	(*GroupMember)(nil),                // 23: millpond.v1.GroupMember
-	(*ResetOffsetsRequest)(nil),        // 24: millpond.v1.ResetOffsetsRequest
-	(*ResetOffsetsResponse)(nil),       // 25: millpond.v1.ResetOffsetsResponse
-	(*DeleteGroupRequest)(nil),         // 26: millpond.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil),        // 27: millpond.v1.DeleteGroupResponse
-	(*ErrorDetail)(nil),                // 28: millpond.v1.ErrorDetail
+	(*SkippedRecord)(nil),              // 2: millpond.v1.SkippedRecord
+	(*RecordFailure)(nil),              // 3: millpond.v1.RecordFailure
+	(*MemberRequest)(nil),              // 4: millpond.v1.MemberRequest
+	(*MemberResponse)(nil),             // 5: millpond.v1.MemberResponse
+	(*JoinGroup)(nil),                  // 6: millpond.v1.JoinGroup
+	(*GroupAssignment)(nil),            // 7: millpond.v1.GroupAssignment
+	(*AssignmentChange)(nil),           // 8: millpond.v1.AssignmentChange
+	(*MemberHeartbeat)(nil),            // 9: millpond.v1.MemberHeartbeat
+	(*ConfirmRevoked)(nil),             // 10: millpond.v1.ConfirmRevoked
+	(*CommitOffsets)(nil),              // 11: millpond.v1.CommitOffsets
+	(*CommitInTransactionRequest)(nil), // 12: millpond.v1.CommitInTransactionRequest
+	(*CommitUnsubscribedRequest)(nil),  // 13: millpond.v1.CommitUnsubscribedRequest
+	(*CommitOffsetsResult)(nil),        // 14: millpond.v1.CommitOffsetsResult
+	(*FetchGroupOffsets)(nil),          // 15: millpond.v1.FetchGroupOffsets
+	(*GroupOffsets)(nil),               // 16: millpond.v1.GroupOffsets
+	(*ReportFailure)(nil),              // 17: millpond.v1.ReportFailure
+	(*LeaveGroup)(nil),                 // 18: millpond.v1.LeaveGroup
+	(*ListGroupsRequest)(nil),          // 19: millpond.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),         // 20: millpond.v1.ListGroupsResponse
+	(*GroupListing)(nil),               // 21: millpond.v1.GroupListing
+	(*GroupBeginnings)(nil),            // 22: millpond.v1.GroupBeginnings
+	(*KnownTopic)(nil),                 // 23: millpond.v1.KnownTopic
+	(*DescribeGroupRequest)(nil),       // 24: millpond.v1.DescribeGroupRequest
+	(*DescribeGroupResponse)(nil),      // 25: millpond.v1.DescribeGroupResponse
+	(*GroupMember)(nil),                // 26: millpond.v1.GroupMember
+	(*ResetOffsetsRequest)(nil),        // 27: millpond.v1.ResetOffsetsRequest
+	(*PauseGroupRequest)(nil),          // 28: millpond.v1.PauseGroupRequest
+	(*SkipRecordRequest)(nil),          // 29: millpond.v1.SkipRecordRequest
+	(*GroupChanged)(nil),               // 30: millpond.v1.GroupChanged
+	(*DeleteGroupRequest)(nil),         // 31: millpond.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil),        // 32: millpond.v1.DeleteGroupResponse
+	(*ErrorDetail)(nil),                // 33: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_groups_proto_depIdxs = []int32{
-	4,  // 0: millpond.v1.MemberRequest.join:type_name -> millpond.v1.JoinGroup
-	7,  // 1: millpond.v1.MemberRequest.heartbeat:type_name -> millpond.v1.MemberHeartbeat
-	9,  // 2: millpond.v1.MemberRequest.commit:type_name -> millpond.v1.CommitOffsets
-	8,  // 3: millpond.v1.MemberRequest.confirm:type_name -> millpond.v1.ConfirmRevoked
-	13, // 4: millpond.v1.MemberRequest.fetch_offsets:type_name -> millpond.v1.FetchGroupOffsets
-	15, // 5: millpond.v1.MemberRequest.leave:type_name -> millpond.v1.LeaveGroup
-	28, // 6: millpond.v1.MemberResponse.error:type_name -> millpond.v1.ErrorDetail
-	5,  // 7: millpond.v1.MemberResponse.assignment:type_name -> millpond.v1.GroupAssignment
-	6,  // 8: millpond.v1.MemberResponse.change:type_name -> millpond.v1.AssignmentChange
-	12, // 9: millpond.v1.MemberResponse.commit:type_name -> millpond.v1.CommitOffsetsResult
-	14, // 10: millpond.v1.MemberResponse.offsets:type_name -> millpond.v1.GroupOffsets
-	0,  // 11: millpond.v1.GroupAssignment.assigned:type_name -> millpond.v1.TopicPartitions
-	0,  // 12: millpond.v1.GroupAssignment.revoked:type_name -> millpond.v1.TopicPartitions
-	0,  // 13: millpond.v1.AssignmentChange.assigned:type_name -> millpond.v1.TopicPartitions
-	0,  // 14: millpond.v1.AssignmentChange.revoked:type_name -> millpond.v1.TopicPartitions
-	0,  // 15: millpond.v1.AssignmentChange.removed:type_name -> millpond.v1.TopicPartitions
-	0,  // 16: millpond.v1.ConfirmRevoked.partitions:type_name -> millpond.v1.TopicPartitions
-	1,  // 17: millpond.v1.CommitOffsets.offsets:type_name -> millpond.v1.GroupOffset
-	9,  // 18: millpond.v1.CommitInTransactionRequest.commit:type_name -> millpond.v1.CommitOffsets
-	1,  // 19: millpond.v1.CommitUnsubscribedRequest.offsets:type_name -> millpond.v1.GroupOffset
-	0,  // 20: millpond.v1.CommitOffsetsResult.fenced:type_name -> millpond.v1.TopicPartitions
-	0,  // 21: millpond.v1.FetchGroupOffsets.partitions:type_name -> millpond.v1.TopicPartitions
-	1,  // 22: millpond.v1.GroupOffsets.offsets:type_name -> millpond.v1.GroupOffset
-	18, // 23: millpond.v1.ListGroupsResponse.groups:type_name -> millpond.v1.GroupListing
-	20, // 24: millpond.v1.GroupBeginnings.topics:type_name -> millpond.v1.KnownTopic
-	18, // 25: millpond.v1.DescribeGroupResponse.group:type_name -> millpond.v1.GroupListing
-	23, // 26: millpond.v1.DescribeGroupResponse.members:type_name -> millpond.v1.GroupMember
-	1,  // 27: millpond.v1.DescribeGroupResponse.offsets:type_name -> millpond.v1.GroupOffset
-	19, // 28: millpond.v1.DescribeGroupResponse.beginnings:type_name -> millpond.v1.GroupBeginnings
-	0,  // 29: millpond.v1.GroupMember.assigned:type_name -> millpond.v1.TopicPartitions
-	1,  // 30: millpond.v1.ResetOffsetsRequest.offsets:type_name -> millpond.v1.GroupOffset
-	19, // 31: millpond.v1.ResetOffsetsRequest.beginnings:type_name -> millpond.v1.GroupBeginnings
-	2,  // 32: millpond.v1.GroupService.Join:input_type -> millpond.v1.MemberRequest
-	10, // 33: millpond.v1.GroupService.CommitInTransaction:input_type -> millpond.v1.CommitInTransactionRequest
-	11, // 34: millpond.v1.GroupService.CommitUnsubscribed:input_type -> millpond.v1.CommitUnsubscribedRequest
-	16, // 35: millpond.v1.GroupService.ListGroups:input_type -> millpond.v1.ListGroupsRequest
-	21, // 36: millpond.v1.GroupService.DescribeGroup:input_type -> millpond.v1.DescribeGroupRequest
-	24, // 37: millpond.v1.GroupService.ResetOffsets:input_type -> millpond.v1.ResetOffsetsRequest
-	26, // 38: millpond.v1.GroupService.DeleteGroup:input_type -> millpond.v1.DeleteGroupRequest
-	3,  // 39: millpond.v1.GroupService.Join:output_type -> millpond.v1.MemberResponse
-	12, // 40: millpond.v1.GroupService.CommitInTransaction:output_type -> millpond.v1.CommitOffsetsResult
-	12, // 41: millpond.v1.GroupService.CommitUnsubscribed:output_type -> millpond.v1.CommitOffsetsResult
-	17, // 42: millpond.v1.GroupService.ListGroups:output_type -> millpond.v1.ListGroupsResponse
-	22, // 43: millpond.v1.GroupService.DescribeGroup:output_type -> millpond.v1.DescribeGroupResponse
-	25, // 44: millpond.v1.GroupService.ResetOffsets:output_type -> millpond.v1.ResetOffsetsResponse
-	27, // 45: millpond.v1.GroupService.DeleteGroup:output_type -> millpond.v1.DeleteGroupResponse
-	39, // [39:46] is the sub-list for method output_type
-	32, // [32:39] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	6,  // 0: millpond.v1.MemberRequest.join:type_name -> millpond.v1.JoinGroup
+	9,  // 1: millpond.v1.MemberRequest.heartbeat:type_name -> millpond.v1.MemberHeartbeat
+	11, // 2: millpond.v1.MemberRequest.commit:type_name -> millpond.v1.CommitOffsets
+	10, // 3: millpond.v1.MemberRequest.confirm:type_name -> millpond.v1.ConfirmRevoked
+	15, // 4: millpond.v1.MemberRequest.fetch_offsets:type_name -> millpond.v1.FetchGroupOffsets
+	18, // 5: millpond.v1.MemberRequest.leave:type_name -> millpond.v1.LeaveGroup
+	17, // 6: millpond.v1.MemberRequest.failure:type_name -> millpond.v1.ReportFailure
+	33, // 7: millpond.v1.MemberResponse.error:type_name -> millpond.v1.ErrorDetail
+	7,  // 8: millpond.v1.MemberResponse.assignment:type_name -> millpond.v1.GroupAssignment
+	8,  // 9: millpond.v1.MemberResponse.change:type_name -> millpond.v1.AssignmentChange
+	14, // 10: millpond.v1.MemberResponse.commit:type_name -> millpond.v1.CommitOffsetsResult
+	16, // 11: millpond.v1.MemberResponse.offsets:type_name -> millpond.v1.GroupOffsets
+	0,  // 12: millpond.v1.GroupAssignment.assigned:type_name -> millpond.v1.TopicPartitions
+	0,  // 13: millpond.v1.GroupAssignment.revoked:type_name -> millpond.v1.TopicPartitions
+	0,  // 14: millpond.v1.AssignmentChange.assigned:type_name -> millpond.v1.TopicPartitions
+	0,  // 15: millpond.v1.AssignmentChange.revoked:type_name -> millpond.v1.TopicPartitions
+	0,  // 16: millpond.v1.AssignmentChange.removed:type_name -> millpond.v1.TopicPartitions
+	0,  // 17: millpond.v1.ConfirmRevoked.partitions:type_name -> millpond.v1.TopicPartitions
+	1,  // 18: millpond.v1.CommitOffsets.offsets:type_name -> millpond.v1.GroupOffset
+	11, // 19: millpond.v1.CommitInTransactionRequest.commit:type_name -> millpond.v1.CommitOffsets
+	1,  // 20: millpond.v1.CommitUnsubscribedRequest.offsets:type_name -> millpond.v1.GroupOffset
+	0,  // 21: millpond.v1.CommitOffsetsResult.fenced:type_name -> millpond.v1.TopicPartitions
+	0,  // 22: millpond.v1.FetchGroupOffsets.partitions:type_name -> millpond.v1.TopicPartitions
+	1,  // 23: millpond.v1.GroupOffsets.offsets:type_name -> millpond.v1.GroupOffset
+	2,  // 24: millpond.v1.GroupOffsets.skips:type_name -> millpond.v1.SkippedRecord
+	3,  // 25: millpond.v1.ReportFailure.failure:type_name -> millpond.v1.RecordFailure
+	21, // 26: millpond.v1.ListGroupsResponse.groups:type_name -> millpond.v1.GroupListing
+	23, // 27: millpond.v1.GroupBeginnings.topics:type_name -> millpond.v1.KnownTopic
+	21, // 28: millpond.v1.DescribeGroupResponse.group:type_name -> millpond.v1.GroupListing
+	26, // 29: millpond.v1.DescribeGroupResponse.members:type_name -> millpond.v1.GroupMember
+	1,  // 30: millpond.v1.DescribeGroupResponse.offsets:type_name -> millpond.v1.GroupOffset
+	22, // 31: millpond.v1.DescribeGroupResponse.beginnings:type_name -> millpond.v1.GroupBeginnings
+	2,  // 32: millpond.v1.DescribeGroupResponse.skips:type_name -> millpond.v1.SkippedRecord
+	3,  // 33: millpond.v1.DescribeGroupResponse.failures:type_name -> millpond.v1.RecordFailure
+	0,  // 34: millpond.v1.GroupMember.assigned:type_name -> millpond.v1.TopicPartitions
+	1,  // 35: millpond.v1.ResetOffsetsRequest.offsets:type_name -> millpond.v1.GroupOffset
+	22, // 36: millpond.v1.ResetOffsetsRequest.beginnings:type_name -> millpond.v1.GroupBeginnings
+	2,  // 37: millpond.v1.SkipRecordRequest.record:type_name -> millpond.v1.SkippedRecord
+	4,  // 38: millpond.v1.GroupService.Join:input_type -> millpond.v1.MemberRequest
+	12, // 39: millpond.v1.GroupService.CommitInTransaction:input_type -> millpond.v1.CommitInTransactionRequest
+	13, // 40: millpond.v1.GroupService.CommitUnsubscribed:input_type -> millpond.v1.CommitUnsubscribedRequest
+	19, // 41: millpond.v1.GroupService.ListGroups:input_type -> millpond.v1.ListGroupsRequest
+	24, // 42: millpond.v1.GroupService.DescribeGroup:input_type -> millpond.v1.DescribeGroupRequest
+	27, // 43: millpond.v1.GroupService.ResetOffsets:input_type -> millpond.v1.ResetOffsetsRequest
+	28, // 44: millpond.v1.GroupService.PauseGroup:input_type -> millpond.v1.PauseGroupRequest
+	29, // 45: millpond.v1.GroupService.SkipRecord:input_type -> millpond.v1.SkipRecordRequest
+	31, // 46: millpond.v1.GroupService.DeleteGroup:input_type -> millpond.v1.DeleteGroupRequest
+	5,  // 47: millpond.v1.GroupService.Join:output_type -> millpond.v1.MemberResponse
+	14, // 48: millpond.v1.GroupService.CommitInTransaction:output_type -> millpond.v1.CommitOffsetsResult
+	14, // 49: millpond.v1.GroupService.CommitUnsubscribed:output_type -> millpond.v1.CommitOffsetsResult
+	20, // 50: millpond.v1.GroupService.ListGroups:output_type -> millpond.v1.ListGroupsResponse
+	25, // 51: millpond.v1.GroupService.DescribeGroup:output_type -> millpond.v1.DescribeGroupResponse
+	30, // 52: millpond.v1.GroupService.ResetOffsets:output_type -> millpond.v1.GroupChanged
+	30, // 53: millpond.v1.GroupService.PauseGroup:output_type -> millpond.v1.GroupChanged
+	30, // 54: millpond.v1.GroupService.SkipRecord:output_type -> millpond.v1.GroupChanged
+	32, // 55: millpond.v1.GroupService.DeleteGroup:output_type -> millpond.v1.DeleteGroupResponse
+	47, // [47:56] is the sub-list for method output_type
+	38, // [38:47] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_groups_proto_init() }
@@ -2190,29 +2662,30 @@ func file_millpond_v1_groups_proto_init() {
 	}
 	file_millpond_v1_errors_proto_init()
 	file_millpond_v1_groups_proto_msgTypes[1].OneofWrappers = []any{}
-	file_millpond_v1_groups_proto_msgTypes[2].OneofWrappers = []any{
+	file_millpond_v1_groups_proto_msgTypes[4].OneofWrappers = []any{
 		(*MemberRequest_Join)(nil),
 		(*MemberRequest_Heartbeat)(nil),
 		(*MemberRequest_Commit)(nil),
 		(*MemberRequest_Confirm)(nil),
 		(*MemberRequest_FetchOffsets)(nil),
 		(*MemberRequest_Leave)(nil),
+		(*MemberRequest_Failure)(nil),
 	}
-	file_millpond_v1_groups_proto_msgTypes[3].OneofWrappers = []any{
+	file_millpond_v1_groups_proto_msgTypes[5].OneofWrappers = []any{
 		(*MemberResponse_Assignment)(nil),
 		(*MemberResponse_Change)(nil),
 		(*MemberResponse_Commit)(nil),
 		(*MemberResponse_Offsets)(nil),
 	}
-	file_millpond_v1_groups_proto_msgTypes[4].OneofWrappers = []any{}
-	file_millpond_v1_groups_proto_msgTypes[11].OneofWrappers = []any{}
+	file_millpond_v1_groups_proto_msgTypes[6].OneofWrappers = []any{}
+	file_millpond_v1_groups_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_groups_proto_rawDesc), len(file_millpond_v1_groups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,8 @@ const (
 	GroupService_ListGroups_FullMethodName          = "/millpond.v1.GroupService/ListGroups"
 	GroupService_DescribeGroup_FullMethodName       = "/millpond.v1.GroupService/DescribeGroup"
 	GroupService_ResetOffsets_FullMethodName        = "/millpond.v1.GroupService/ResetOffsets"
+	GroupService_PauseGroup_FullMethodName          = "/millpond.v1.GroupService/PauseGroup"
+	GroupService_SkipRecord_FullMethodName          = "/millpond.v1.GroupService/SkipRecord"
 	GroupService_DeleteGroup_FullMethodName         = "/millpond.v1.GroupService/DeleteGroup"
 )
 
@@ -52,8 +54,10 @@ type GroupServiceClient interface {
 	ListGroups(ctx context.Context, in *ListGroupsRequest, opts ...grpc.CallOption) (*ListGroupsResponse, error)
 	// Sent to the coordinator, as are the calls below.
 	DescribeGroup(ctx context.Context, in *DescribeGroupRequest, opts ...grpc.CallOption) (*DescribeGroupResponse, error)
-	// Sets the offsets of a group that has no members.
-	ResetOffsets(ctx context.Context, in *ResetOffsetsRequest, opts ...grpc.CallOption) (*ResetOffsetsResponse, error)
+	// These three revoke the partitions that they concern, and respond before the members have followed.
+	ResetOffsets(ctx context.Context, in *ResetOffsetsRequest, opts ...grpc.CallOption) (*GroupChanged, error)
+	PauseGroup(ctx context.Context, in *PauseGroupRequest, opts ...grpc.CallOption) (*GroupChanged, error)
+	SkipRecord(ctx context.Context, in *SkipRecordRequest, opts ...grpc.CallOption) (*GroupChanged, error)
 	// Deletes a group that has no members, along with its offsets.
 	DeleteGroup(ctx context.Context, in *DeleteGroupRequest, opts ...grpc.CallOption) (*DeleteGroupResponse, error)
 }
@@ -119,10 +123,30 @@ func (c *groupServiceClient) DescribeGroup(ctx context.Context, in *DescribeGrou
 	return out, nil
 }
 
-func (c *groupServiceClient) ResetOffsets(ctx context.Context, in *ResetOffsetsRequest, opts ...grpc.CallOption) (*ResetOffsetsResponse, error) {
+func (c *groupServiceClient) ResetOffsets(ctx context.Context, in *ResetOffsetsRequest, opts ...grpc.CallOption) (*GroupChanged, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ResetOffsetsResponse)
+	out := new(GroupChanged)
 	err := c.cc.Invoke(ctx, GroupService_ResetOffsets_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *groupServiceClient) PauseGroup(ctx context.Context, in *PauseGroupRequest, opts ...grpc.CallOption) (*GroupChanged, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GroupChanged)
+	err := c.cc.Invoke(ctx, GroupService_PauseGroup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *groupServiceClient) SkipRecord(ctx context.Context, in *SkipRecordRequest, opts ...grpc.CallOption) (*GroupChanged, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GroupChanged)
+	err := c.cc.Invoke(ctx, GroupService_SkipRecord_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -158,8 +182,10 @@ type GroupServiceServer interface {
 	ListGroups(context.Context, *ListGroupsRequest) (*ListGroupsResponse, error)
 	// Sent to the coordinator, as are the calls below.
 	DescribeGroup(context.Context, *DescribeGroupRequest) (*DescribeGroupResponse, error)
-	// Sets the offsets of a group that has no members.
-	ResetOffsets(context.Context, *ResetOffsetsRequest) (*ResetOffsetsResponse, error)
+	// These three revoke the partitions that they concern, and respond before the members have followed.
+	ResetOffsets(context.Context, *ResetOffsetsRequest) (*GroupChanged, error)
+	PauseGroup(context.Context, *PauseGroupRequest) (*GroupChanged, error)
+	SkipRecord(context.Context, *SkipRecordRequest) (*GroupChanged, error)
 	// Deletes a group that has no members, along with its offsets.
 	DeleteGroup(context.Context, *DeleteGroupRequest) (*DeleteGroupResponse, error)
 	mustEmbedUnimplementedGroupServiceServer()
@@ -187,8 +213,14 @@ func (UnimplementedGroupServiceServer) ListGroups(context.Context, *ListGroupsRe
 func (UnimplementedGroupServiceServer) DescribeGroup(context.Context, *DescribeGroupRequest) (*DescribeGroupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DescribeGroup not implemented")
 }
-func (UnimplementedGroupServiceServer) ResetOffsets(context.Context, *ResetOffsetsRequest) (*ResetOffsetsResponse, error) {
+func (UnimplementedGroupServiceServer) ResetOffsets(context.Context, *ResetOffsetsRequest) (*GroupChanged, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResetOffsets not implemented")
+}
+func (UnimplementedGroupServiceServer) PauseGroup(context.Context, *PauseGroupRequest) (*GroupChanged, error) {
+	return nil, status.Error(codes.Unimplemented, "method PauseGroup not implemented")
+}
+func (UnimplementedGroupServiceServer) SkipRecord(context.Context, *SkipRecordRequest) (*GroupChanged, error) {
+	return nil, status.Error(codes.Unimplemented, "method SkipRecord not implemented")
 }
 func (UnimplementedGroupServiceServer) DeleteGroup(context.Context, *DeleteGroupRequest) (*DeleteGroupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteGroup not implemented")
@@ -311,6 +343,42 @@ func _GroupService_ResetOffsets_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _GroupService_PauseGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PauseGroupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(GroupServiceServer).PauseGroup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: GroupService_PauseGroup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(GroupServiceServer).PauseGroup(ctx, req.(*PauseGroupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _GroupService_SkipRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SkipRecordRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(GroupServiceServer).SkipRecord(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: GroupService_SkipRecord_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(GroupServiceServer).SkipRecord(ctx, req.(*SkipRecordRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _GroupService_DeleteGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteGroupRequest)
 	if err := dec(in); err != nil {
@@ -355,6 +423,14 @@ var GroupService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ResetOffsets",
 			Handler:    _GroupService_ResetOffsets_Handler,
+		},
+		{
+			MethodName: "PauseGroup",
+			Handler:    _GroupService_PauseGroup_Handler,
+		},
+		{
+			MethodName: "SkipRecord",
+			Handler:    _GroupService_SkipRecord_Handler,
 		},
 		{
 			MethodName: "DeleteGroup",

@@ -1,9 +1,6 @@
 """`producer.process(…)`: each record of a group, or message of a queue, is handled in a transaction.
 
-The asyncio and the synchronous client share these coroutines, which do all their waiting through a function
-`wait`. On the event loop `wait` awaits. In a thread it blocks, so that the coroutine runs to completion in
-that thread (`run_here`).
-
+The asyncio and the synchronous client share these coroutines, through `_runner.waiting`.
 `process_records` is for a group's consumer, and `process_messages` for a worker.
 """
 
@@ -13,16 +10,18 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
 from millpond._platform.background import Tasks
 from millpond._runner.job import finished, is_asynchronous, needs_awaiting
+from millpond._runner.waiting import Wait, blocking, on_loop, run_here
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, AnyWorker, WorkerPart, find_part, part_of
 from millpond._transactions.steps import steps_of
+from millpond._transport.consumer.process_ending import Ending
 from millpond.changes import Changes
 from millpond.consumer import Consumer
 from millpond.transaction import Transaction
@@ -39,8 +38,6 @@ from millpond.wire.records.record import Record
 
 Handler = Callable[[Any, Changes], object]
 """A `Producer.process` handler, called with a record or message and the transaction's `Changes`."""
-Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
-"""Takes a function that makes a coroutine, runs that coroutine on the event loop, and gives its result."""
 
 RECORDS_TOGETHER: Final = 100
 """The default number of records or messages in one transaction."""
@@ -65,29 +62,6 @@ never pauses for long, would keep winning.
 """
 
 _log: Final = logging.getLogger("millpond")
-
-
-async def on_loop(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    """Await `work()`. This is the `wait` function for a task."""
-    return await work()
-
-
-def blocking(run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Wait:
-    """Return the `wait` function for a thread. `run` runs a coroutine on the event loop for its result."""
-
-    async def wait(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-        return run(work)
-
-    return wait
-
-
-def run_here(work: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine to completion in this thread. Its `wait` must block, so that it never suspends."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        return end.value
-    raise AssertionError("it has awaited something else than its `wait`")
 
 
 async def _call_handler(handler: Handler, what: Record[Any, Any], changes: Changes, wait: Wait) -> object:
@@ -156,19 +130,38 @@ async def process_records(
     if (source := find_part(consumer, ConsumerPart)) is None:
         raise InvalidConfig(key="source", reason="must be a worker, or a consumer with group=")
     await wait(partial(_bind_consumer, producer, source))
+    ending = Ending(source.consumer, wait)
     max_records = RECORDS_TOGETHER if max_records is None else max_records
+    try:
+        await _process_polls(producer, source, handler, poll, wait, max_records=max_records, ending=ending)
+    finally:
+        await ending.close()
+    if ending.error is not None:
+        raise ending.error
+
+
+async def _process_polls(
+    producer: AnyProducer,
+    source: ConsumerPart,
+    handler: Handler,
+    poll: Callable[[int], Awaitable[list[Record[Any, Any]]]],
+    wait: Wait,
+    *,
+    max_records: int,
+    ending: Ending,
+) -> None:
     now = part_of(producer).connection.loop.time
     failures = conflicts = 0
     assignments = -1
-    while not source.is_over():
+    while not source.is_over() and await ending.has_records():
         try:
-            records = await poll(_records_after(conflicts, max_records))
+            records = await poll(min(ending.left, _records_after(conflicts, max_records)))
         except ClientClosed:
             return
         if not records:
             continue
         transaction = _new_transaction(producer)
-        is_handling = False
+        handled: int | None = None
         steps = steps_of(transaction)
         began = now()
         try:
@@ -178,13 +171,13 @@ async def process_records(
             if assignments != (latest := source.assignments()):
                 await wait(partial(_catch_up_tables, transaction))
                 assignments = latest
-            is_handling = True
             began = now()
-            for record in records:
+            for handled, record in enumerate(records):  # noqa: B007 - a failure needs it
                 await _call_handler(handler, record, transaction, wait)
-            is_handling = False
+            handled = None
             await wait(transaction.commit)
             failures = conflicts = 0
+            ending.committed(len(records))
         except BaseException as error:  # re-raised, unless a retry can help
             if not steps.is_decided:
                 await wait(steps.abort)
@@ -192,8 +185,11 @@ async def process_records(
                 conflicts += 1
                 await wait(partial(asyncio.sleep, _conflict_pause_s(conflicts, now() - began)))
                 continue
+            if handled is not None and isinstance(error, Exception):
+                await ending.begin(records[: handled + 1], error)
+                continue
             failures += 1
-            if is_handling or failures >= FAILURES_MAX or not _is_transient_failure(error):
+            if handled is not None or failures >= FAILURES_MAX or not _is_transient_failure(error):
                 raise
             _log.warning("%s; its records are handled again", error)
             await wait(partial(asyncio.sleep, AGAIN_SECONDS))

@@ -5,6 +5,7 @@
 - `spawning` starts a process of the pool, which runs `child`. The two exchange `frames`.
 - `job` calls a handler, `failures` logs what it raises, and `variables` frees what the exception keeps alive.
 - `polling` has what `poll` and iteration share between the two kinds of workers.
+- `waiting` lets tasks and threads share a loop.
 - `termination` handles SIGTERM, and `forks` a handler that forks.
 - `calls` and `process_calls` run plain function calls instead of messages, for `millpond.Runner`.
 

@@ -13,6 +13,7 @@ from millpond._core.backoff import Deadline
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._transactions.participant import Commit, Participant
 from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.group_reader import GroupReader
 from millpond._transport.producer.transactional import Transactional
 from millpond.wire.errors import (
     InvalidRequest,
@@ -30,6 +31,7 @@ class ConsumerPart(NamedTuple):
     is_over: Callable[[], bool]
     assignments: Callable[[], int]
     """Returns how often the consumer has got new partitions."""
+    consumer: GroupReader
 
 
 @dataclass(frozen=True)

@@ -38,6 +38,7 @@ from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection.connection import Connection
 from millpond.admin._erasures import Erasure as Erasure
 from millpond.admin._erasures import ErasureAdmin
+from millpond.admin._group_repairs import GroupRepairs
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
@@ -252,6 +253,7 @@ class Admin(
     ErasureAdmin,
     EventAdmin,
     LoadAdmin,
+    GroupRepairs,
     GroupAdmin,
     ScanAdmin,
     QueueReruns,

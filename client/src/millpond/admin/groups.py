@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
@@ -22,10 +23,13 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import Retry
+from millpond._transport.consumer.membership import skips_of
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
-from millpond.wire.errors import GroupNotEmpty, InvalidRequest
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL
 from millpond.wire.names import check_consumer_group_name, is_reserved_name
+from millpond.wire.ranges import first_unskipped
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
@@ -41,7 +45,7 @@ class GroupListing(AsDict):
 
     group: str
     state: str
-    """`"empty"`, `"rebalancing"` (while partitions move between members) or `"stable"`."""
+    """`"paused"`, `"empty"`, `"rebalancing"` (while partitions move between members) or `"stable"`."""
     members: int
     """The number of members."""
 
@@ -80,6 +84,21 @@ class HeldUp:
 
 
 @dataclass(frozen=True, kw_only=True)
+class RecordFailure:
+    """The record on which a partition's reader has last failed."""
+
+    offset: int
+    error_type: str
+    """The name of the exception's class."""
+    message: str | None
+    """The exception's message. `None` without permission to view the topic's records, and after an erasure or
+    a failover, until a member fails again.
+    """
+    since: int
+    """When a member first failed on the record, in milliseconds since the Unix epoch."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class GroupOffset:
     """A group's committed offset and lag in one partition."""
 
@@ -97,10 +116,15 @@ class GroupOffset:
     """The open transaction that keeps the group from reading to the end, if any."""
     is_estimate: bool = False
     """Whether `lag_records` may include records that a compaction or an erasure has removed."""
+    failure: RecordFailure | None = None
+    """The record that the group cannot get past, if any."""
+    skipped: tuple[int, ...] = ()
+    """The offsets of the records that the group skips."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON. The last two fields appear only if set."""
-        return dict_of(self, without=tuple(it for it in ("held_up", "is_estimate") if not getattr(self, it)))
+        """Return the object that the command line prints as JSON. The last four fields appear only if set."""
+        optional = ("held_up", "is_estimate", "failure", "skipped")
+        return dict_of(self, without=tuple(it for it in optional if not getattr(self, it)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +133,7 @@ class GroupDescription(AsDict):
 
     group: str
     state: str
-    """`"empty"`, `"rebalancing"` (while partitions move between members) or `"stable"`."""
+    """`"paused"`, `"empty"`, `"rebalancing"` (while partitions move between members) or `"stable"`."""
     epoch: int
     """A counter that increases as members join and partitions are reassigned."""
     members: tuple[GroupMember, ...]
@@ -128,7 +152,6 @@ class _Reset(NamedTuple):
 
     old: dict[TopicPartition, int | None]
     new: dict[TopicPartition, int]
-    members: int
     topics: frozenset[str]
     """The topics in which the group had offsets."""
 
@@ -183,6 +206,19 @@ class GroupAdmin:
             for number in range(len(topics[topic_id].partitions))
         }
         offline = {key for key in known.values() if partial and self._connection.view.leader(*key) is None}
+        skips = skips_of(found.skips)
+        for each in skips.keys() & committed.keys():  # a skipped record is no lag
+            if (offset := first_unskipped(committed[each].next_offset, skips[each])) > committed[
+                each
+            ].next_offset:
+                committed[each] = Position(offset)
+        offsets = await self._offsets_with_lag(
+            {key: topics[each[0]] for each, key in known.items() if key not in offline},
+            {key: committed.get(each) for each, key in known.items()},
+            deadline,
+        )
+        failures = {(each.topic_id, each.partition): _failure_of(each) for each in found.failures}
+        ids = {tuple(key): each for each, key in known.items()}
         return GroupDescription(
             group=group,
             state=found.group.state,
@@ -199,10 +235,10 @@ class GroupAdmin:
                 )
                 for member in found.members
             ),
-            offsets=await self._offsets_with_lag(
-                {key: topics[each[0]] for each, key in known.items() if key not in offline},
-                {key: committed.get(each) for each, key in known.items()},
-                deadline,
+            offsets=tuple(
+                replace(it, failure=failures.get(each), skipped=tuple(sorted(skips.get(each, ()))))
+                for it in offsets
+                for each in [ids[it.topic, it.partition]]
             ),
             offline=tuple(sorted(offline)),
         )
@@ -216,11 +252,15 @@ class GroupAdmin:
         shift: int | None = None,
         partitions: Sequence[int] | None = None,
         dry_run: bool = False,
+        progress: Callable[[list[str]], object] | None = None,
         timeout: Duration | None = None,
     ) -> dict[TopicPartition, int]:
         """Reset a consumer group's committed offsets in one topic.
 
-        The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
+        The members can keep running. Each finishes its current record or batch, which the call waits for, and
+        continues at the new offsets. Its commit of that record has no effect, and its transaction aborts.
+
+        Pass exactly one of `to` and `shift`. Offsets outside the log are
         clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
         covers the topic's priorities. So does `shift=0`, which only skips deleted records.
 
@@ -230,8 +270,9 @@ class GroupAdmin:
             to: The new position: an offset, a timezone-aware `datetime`, `"beginning"` or `"end"`.
             shift: The number of records to move forward by. A negative number moves back.
             partitions: The partitions to reset. `None` resets all of them.
-            dry_run: Compute the new offsets without changing anything. The group may then have members.
-            timeout: Seconds to wait. `None` uses the client's timeout.
+            dry_run: Compute the new offsets without changing anything.
+            progress: Called with the members that the call waits for, whenever those change.
+            timeout: Seconds to wait. `None` waits until the group would have removed a member that hangs.
 
         Returns:
             The new offset of each partition.
@@ -239,12 +280,19 @@ class GroupAdmin:
         Raises:
             UnknownGroup: The group does not exist.
             UnknownTopic: The topic does not exist.
-            GroupNotEmpty: The group has members. The error names members to stop first.
+            OperationTimeout: A member has not finished in time. If the error names one, the reset holds.
             InvalidRequest: The time is in the future, the offset is past the end of every partition and
                 looks like a timestamp, or the topic is internal.
         """
         reset = await self._reset(
-            group, topic, to=to, shift=shift, partitions=partitions, dry_run=dry_run, timeout=timeout
+            group,
+            topic,
+            to=to,
+            shift=shift,
+            partitions=partitions,
+            dry_run=dry_run,
+            progress=progress,
+            timeout=timeout,
         )
         return reset.new
 
@@ -257,6 +305,7 @@ class GroupAdmin:
         shift: int | None,
         partitions: Sequence[int] | None,
         dry_run: bool,
+        progress: Callable[[list[str]], object] | None = None,
         timeout: Duration | None = None,
     ) -> _Reset:
         if (to is None) == (shift is None):
@@ -276,10 +325,6 @@ class GroupAdmin:
         for partition in partitions or ():
             check_partition(view, partition)
         found = await self._ask_coordinator("Describe", group, deadline)
-        if found.members and not dry_run:
-            members = ", ".join(f"{each.client_id} at {each.address}" for each in found.members[:5])
-            more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
-            raise GroupNotEmpty(group=group, members=f"{members}{more}")
         known = self._connection.view.topics
         views = {topic: view}
         means_same_everywhere = isinstance(to, str | datetime) or shift == 0
@@ -308,12 +353,16 @@ class GroupAdmin:
                 (views[key.topic].topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
                 for key, offset in offsets.items()
             }
-            await calls.reset_offsets(self._connection, group, [*views.values()], wanted, deadline)
+            request = calls.reset_request(group, wanted)
+            if found.members or self._connection.view.feature_level >= GROUP_REPAIRS_LEVEL:
+                request.reset_id = secrets.randbits(63) + 1
+            await calls.change_group(
+                self._connection, "ResetOffsets", request, timeout, progress, topics=[*views.values()]
+            )
         read_ids = {each.topic_id for each in found.offsets}
         return _Reset(
             old={key: _resumed_at(committed.get(key), answers[key]) for key in offsets},
             new=dict(sorted(offsets.items())),
-            members=len(found.members),
             topics=frozenset(
                 it.name for it in self._connection.view.topics.values() if it.topic_id in read_ids
             ),
@@ -401,6 +450,13 @@ class GroupAdmin:
             elif leader is None or leader.id not in answers:  # otherwise it has ended meanwhile
                 found[key] = HeldUp(offset=offset)
         return found
+
+
+def _failure_of(found: Any) -> RecordFailure:
+    message = found.message or None
+    return RecordFailure(
+        offset=found.offset, error_type=found.error_type, message=message, since=found.since_ms
+    )
 
 
 def _asked_from(question: OffsetQuestion, position: Position | None) -> OffsetQuestion:

@@ -658,7 +658,10 @@ class Admin:
     reset_offsets = _as_blocking(asyncio_admin.Admin.reset_offsets)
     """Reset a consumer group's committed offsets in one topic.
 
-    The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
+    The members can keep running. Each finishes its current record or batch, which the call waits for, and
+    continues at the new offsets. Its commit of that record has no effect, and its transaction aborts.
+
+    Pass exactly one of `to` and `shift`. Offsets outside the log are
     clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
     covers the topic's priorities. So does `shift=0`, which only skips deleted records.
 
@@ -668,8 +671,9 @@ class Admin:
         to: The new position: an offset, a timezone-aware `datetime`, `"beginning"` or `"end"`.
         shift: The number of records to move forward by. A negative number moves back.
         partitions: The partitions to reset. `None` resets all of them.
-        dry_run: Compute the new offsets without changing anything. The group may then have members.
-        timeout: Seconds to wait. `None` uses the client's timeout.
+        dry_run: Compute the new offsets without changing anything.
+        progress: Called with the members that the call waits for, whenever those change.
+        timeout: Seconds to wait. `None` waits until the group would have removed a member that hangs.
 
     Returns:
         The new offset of each partition.
@@ -677,9 +681,69 @@ class Admin:
     Raises:
         UnknownGroup: The group does not exist.
         UnknownTopic: The topic does not exist.
-        GroupNotEmpty: The group has members. The error names members to stop first.
+        OperationTimeout: A member has not finished in time. If the error names one, the reset holds.
         InvalidRequest: The time is in the future, the offset is past the end of every partition and
             looks like a timestamp, or the topic is internal.
+    """
+    pause_group = _as_blocking(asyncio_admin.Admin.pause_group)
+    """Stop delivering records to a consumer group's members until `resume_group` is called.
+
+    The members keep running. Each finishes its current record or batch and gives up its partitions, as in
+    a rebalance, and the call waits for that. Members that join later get no partitions either.
+
+    Args:
+        group: The name of the consumer group.
+        progress: Called with the members that the call waits for, whenever those change.
+        timeout: Seconds to wait. `None` waits until the group would have removed a member that hangs.
+
+    Raises:
+        UnknownGroup: The group does not exist.
+        OperationTimeout: A member has not finished in time. If the error names one, the pause holds.
+    """
+    resume_group = _as_blocking(asyncio_admin.Admin.resume_group)
+    """Resume a paused consumer group. For a group that is not paused, this does nothing.
+
+    Args:
+        group: The name of the consumer group.
+        timeout: Seconds to wait. `None` uses the client's timeout.
+
+    Raises:
+        UnknownGroup: The group does not exist.
+    """
+    skip_record = _as_blocking(asyncio_admin.Admin.skip_record)
+    """Have a consumer group leave out one record, now and after any reset.
+
+    No other record is skipped, and the members keep running. The partition's reader finishes its current
+    record or batch first, and the call waits for that. `describe_group` lists a group's skips, of which
+    there can be 1,000. The caller needs permission to read the topic.
+
+    Args:
+        group: The name of the consumer group.
+        topic: The record's topic.
+        partition: The record's partition.
+        offset: The record's offset.
+        progress: Called with the members that the call waits for, whenever those change.
+        timeout: Seconds to wait. `None` waits until the group would have removed a member that hangs.
+
+    Raises:
+        UnknownGroup: The group does not exist.
+        InvalidRequest: There is no such record, the group does not read the topic, or its members are
+            Kafka or Go clients, which cannot skip records.
+        OperationTimeout: A member has not finished in time. If the error names one, the skip holds.
+    """
+    unskip_record = _as_blocking(asyncio_admin.Admin.unskip_record)
+    """Remove a skip, if there is one. A group that has passed the record gets it only after a reset.
+
+    Args:
+        group: The name of the consumer group.
+        topic: The record's topic.
+        partition: The record's partition.
+        offset: The record's offset.
+        progress: Called with the members that the call waits for, whenever those change.
+        timeout: Seconds to wait. `None` waits until the group would have removed a member that hangs.
+
+    Raises:
+        UnknownGroup: The group does not exist.
     """
     delete_group = _as_blocking(asyncio_admin.Admin.delete_group)
     """Delete a consumer group and its committed offsets.

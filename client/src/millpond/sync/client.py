@@ -321,8 +321,8 @@ class Client(Closing):
                 that range, except in a group or with offsets as `start`: there it stands for the offset of
                 the first record at or after that time. In a group, each member has its own end and waits
                 until the group has read up to it, so close members that have finished.
-            on_bad_record: What to do when a deserializer fails. `"raise"` raises `DeserializationError` and
-                moves past the record. `"deliver"` returns the record with its raw bytes and with `error` set.
+            on_bad_record: What to do when a deserializer fails. `"raise"` raises `DeserializationError`, in
+                a group each time. `"deliver"` returns the record with its raw bytes and with `error` set.
             on_gap: What to do when unread records were deleted. `"warn"` logs a warning and counts them in
                 `records_skipped`. `"raise"` raises `OffsetOutOfRange`. The default warns if an operator has
                 trimmed them or given them up, and raises if retention has deleted them.

@@ -18,7 +18,7 @@ from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
-from millpond.wire.durations import Duration
+from millpond.wire.durations import Duration, Retries
 from millpond.wire.errors import DeserializationError, InvalidRequest
 from millpond.wire.records.record import Record, TopicPartition
 
@@ -30,10 +30,11 @@ T = TypeVar("T")
 class Consumer(Closing, Generic[K, V]):
     """A consumer that reads records from topics, in order within each partition.
 
-    Create one with `Client.consumer`. Read records with a `for` loop, `Consumer.poll` or `Consumer.batches`.
+    Create one with `Client.consumer`. Read records with `Consumer.run`, a `for` loop, `Consumer.poll` or
+    `Consumer.batches`.
 
-    A consumer belongs to the thread that created it. Other threads may only call `Consumer.close`; all other
-    methods raise `InvalidRequest` there.
+    A consumer belongs to the thread that created it. Other threads may only call `Consumer.close`, or take it
+    over with `Consumer.run`; all other methods raise `InvalidRequest` there.
 
     With `stop="end"`, the consumer reads past the end of a compacted topic if it would otherwise miss a key.
 
@@ -133,12 +134,69 @@ class Consumer(Closing, Generic[K, V]):
                 if not (inner._has_group and inner._is_fenced()) and at < inner._until:  # noqa: SLF001 - likewise
                     reader.at = at + 1
                     if has_failed:
-                        inner._pass_bad_record()  # noqa: SLF001 - likewise
+                        if isinstance(inner, GroupConsumer):
+                            self._thread.call(partial(inner._stay_before, record))  # noqa: SLF001 - likewise
                         raise record
                     return record  # type: ignore[no-any-return]  # it is not the error
             self._check()
             if not self._read_with_callbacks(inner._more):  # noqa: SLF001 - likewise
                 raise StopIteration
+
+    def run(
+        self,
+        handler: Callable[[Any], object],
+        *,
+        batch: int | None = None,
+        retries: Retries = (1, 5),
+        on_error: Callable[[Record[Any, Any], Exception], object] | None = None,
+    ) -> None:
+        """Call `handler` with each record of a consumer group, and commit only those that succeed.
+
+        If the handler raises, or a record cannot be deserialized, the record is retried. After its retries,
+        its partition waits, and tries it again at least every ten seconds. The other partitions continue
+        meanwhile, and `millpond group describe` shows the record and its error. The wait ends when the
+        record succeeds, or when `on_error` or `millpond group skip` skips it.
+
+        The call returns at `stop`, when the consumer is closed, or after SIGTERM, which lets the current
+        call of the handler finish and be committed. The program then has ten seconds to exit.
+
+        Args:
+            handler: A function, plain or `async`, that takes a record. It is called for one record or batch
+                at a time. The asyncio client calls a plain function in a thread.
+            batch: Pass lists of up to this many records of one partition instead, as far as they have
+                arrived. After its retries, a failing list is passed again in parts, to find its first
+                failing record. So the handler must be atomic or idempotent.
+            retries: The seconds before each retry, or a number of retries.
+            on_error: Called with the record and the error, whenever a record fails after its retries. The
+                record is skipped only if it returns `"skip"`.
+
+        Raises:
+            InvalidConfig: The consumer has no `group`, or has `commit="manual"` or a `producer`.
+            Exception: With `stop`, the error of a record that has waited for `trouble_timeout`, once the
+                other partitions are finished.
+
+        Example:
+            ```python
+            def handle(record):
+                print(record.value.decode())
+
+            with client.consumer("orders", group="billing", stop="end") as consumer:
+                consumer.run(handle)
+            ```
+
+            ```text
+            placed
+            paid
+            sent
+            ```
+        """
+        self._thread.check()
+        run = self._inner._new_run(handler, batch, retries, on_error)  # noqa: SLF001 - its asyncio counterpart
+        owner, self._owner = self._owner, threading.get_ident()
+        try:
+            run.in_this_thread(self._read_with_callbacks)
+        finally:
+            self._owner = owner
 
     def batches(self) -> Iterator[RecordBatch[K, V]]:
         """Iterate over batches of records in columnar form. This is the fastest way to read.

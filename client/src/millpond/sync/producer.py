@@ -18,10 +18,11 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
-from millpond._api.processing import Handler, blocking, process_records, run_here
+from millpond._api.processing import Handler, process_records
 from millpond._api.requests import reply_reader
 from millpond._core.producer.accumulator import NoRoomError, Receipt, Record, RoomWaiter
 from millpond._core.producer.batch import RECORD_FIELDS, Ack, PendingBatch
+from millpond._runner.waiting import blocking, run_here
 from millpond._runtime.loop_thread import LoopThread
 from millpond._serde.serdes import Deserializer, Value
 from millpond._transport.connection.socket_pool import WAIT_SECONDS
@@ -663,7 +664,9 @@ class Producer(Closing, Generic[K, V]):
         `transaction` argument take effect exactly once, although the handler itself may run again. If the
         cluster aborts a transaction, its records are processed again.
 
-        With a consumer, an exception in the handler aborts the transaction and is raised. The tenth
+        With a consumer, an exception in the handler aborts the transaction. The earlier records of that
+        partition are handled again and committed, and the exception is then raised with a note that names its
+        record. The tenth
         consecutive abort by the cluster is raised too. Tables catch up whenever partitions are assigned.
 
         With a worker, up to `concurrency` handlers run at a time, and those that are ready to commit share a

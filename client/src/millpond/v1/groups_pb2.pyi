@@ -29,8 +29,36 @@ class GroupOffset(_message.Message):
     note: str
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., next_offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., note: _Optional[str] = ...) -> None: ...
 
+class SkippedRecord(_message.Message):
+    __slots__ = ("topic_id", "partition", "offset", "timestamp")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    offset: int
+    timestamp: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., timestamp: _Optional[int] = ...) -> None: ...
+
+class RecordFailure(_message.Message):
+    __slots__ = ("topic_id", "partition", "offset", "error_type", "message", "since_ms")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    ERROR_TYPE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    offset: int
+    error_type: str
+    message: str
+    since_ms: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., error_type: _Optional[str] = ..., message: _Optional[str] = ..., since_ms: _Optional[int] = ...) -> None: ...
+
 class MemberRequest(_message.Message):
-    __slots__ = ("request_id", "join", "heartbeat", "commit", "confirm", "fetch_offsets", "leave")
+    __slots__ = ("request_id", "join", "heartbeat", "commit", "confirm", "fetch_offsets", "leave", "failure")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +66,7 @@ class MemberRequest(_message.Message):
     CONFIRM_FIELD_NUMBER: _ClassVar[int]
     FETCH_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     join: JoinGroup
     heartbeat: MemberHeartbeat
@@ -45,7 +74,8 @@ class MemberRequest(_message.Message):
     confirm: ConfirmRevoked
     fetch_offsets: FetchGroupOffsets
     leave: LeaveGroup
-    def __init__(self, request_id: _Optional[int] = ..., join: _Optional[_Union[JoinGroup, _Mapping]] = ..., heartbeat: _Optional[_Union[MemberHeartbeat, _Mapping]] = ..., commit: _Optional[_Union[CommitOffsets, _Mapping]] = ..., confirm: _Optional[_Union[ConfirmRevoked, _Mapping]] = ..., fetch_offsets: _Optional[_Union[FetchGroupOffsets, _Mapping]] = ..., leave: _Optional[_Union[LeaveGroup, _Mapping]] = ...) -> None: ...
+    failure: ReportFailure
+    def __init__(self, request_id: _Optional[int] = ..., join: _Optional[_Union[JoinGroup, _Mapping]] = ..., heartbeat: _Optional[_Union[MemberHeartbeat, _Mapping]] = ..., commit: _Optional[_Union[CommitOffsets, _Mapping]] = ..., confirm: _Optional[_Union[ConfirmRevoked, _Mapping]] = ..., fetch_offsets: _Optional[_Union[FetchGroupOffsets, _Mapping]] = ..., leave: _Optional[_Union[LeaveGroup, _Mapping]] = ..., failure: _Optional[_Union[ReportFailure, _Mapping]] = ...) -> None: ...
 
 class MemberResponse(_message.Message):
     __slots__ = ("request_id", "error", "assignment", "change", "commit", "offsets")
@@ -64,7 +94,7 @@ class MemberResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., assignment: _Optional[_Union[GroupAssignment, _Mapping]] = ..., change: _Optional[_Union[AssignmentChange, _Mapping]] = ..., commit: _Optional[_Union[CommitOffsetsResult, _Mapping]] = ..., offsets: _Optional[_Union[GroupOffsets, _Mapping]] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms", "host", "pid")
+    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms", "host", "pid", "follows_skips")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +106,7 @@ class JoinGroup(_message.Message):
     SESSION_MS_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_SKIPS_FIELD_NUMBER: _ClassVar[int]
     group: str
     member_id: str
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -87,7 +118,8 @@ class JoinGroup(_message.Message):
     session_ms: int
     host: str
     pid: int
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ...) -> None: ...
+    follows_skips: bool
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., follows_skips: bool = ...) -> None: ...
 
 class GroupAssignment(_message.Message):
     __slots__ = ("epoch", "assigned", "revoked")
@@ -176,10 +208,22 @@ class FetchGroupOffsets(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ...) -> None: ...
 
 class GroupOffsets(_message.Message):
-    __slots__ = ("offsets",)
+    __slots__ = ("offsets", "skips", "reset_id")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
+    RESET_ID_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
-    def __init__(self, offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[SkippedRecord]
+    reset_id: int
+    def __init__(self, offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., skips: _Optional[_Iterable[_Union[SkippedRecord, _Mapping]]] = ..., reset_id: _Optional[int] = ...) -> None: ...
+
+class ReportFailure(_message.Message):
+    __slots__ = ("epoch", "failure")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    failure: RecordFailure
+    def __init__(self, epoch: _Optional[int] = ..., failure: _Optional[_Union[RecordFailure, _Mapping]] = ...) -> None: ...
 
 class LeaveGroup(_message.Message):
     __slots__ = ()
@@ -236,21 +280,25 @@ class DescribeGroupRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., with_beginnings: bool = ...) -> None: ...
 
 class DescribeGroupResponse(_message.Message):
-    __slots__ = ("group", "epoch", "members", "offsets", "beginnings")
+    __slots__ = ("group", "epoch", "members", "offsets", "beginnings", "skips", "failures")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     BEGINNINGS_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     group: GroupListing
     epoch: int
     members: _containers.RepeatedCompositeFieldContainer[GroupMember]
     offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
     beginnings: GroupBeginnings
-    def __init__(self, group: _Optional[_Union[GroupListing, _Mapping]] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[SkippedRecord]
+    failures: _containers.RepeatedCompositeFieldContainer[RecordFailure]
+    def __init__(self, group: _Optional[_Union[GroupListing, _Mapping]] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ..., skips: _Optional[_Iterable[_Union[SkippedRecord, _Mapping]]] = ..., failures: _Optional[_Iterable[_Union[RecordFailure, _Mapping]]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
-    __slots__ = ("member_id", "client_id", "address", "topics", "pattern", "assignor", "session_ms", "assigned", "is_stuck", "host", "pid")
+    __slots__ = ("member_id", "client_id", "address", "topics", "pattern", "assignor", "session_ms", "assigned", "is_stuck", "host", "pid", "revoked_epoch")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -262,6 +310,7 @@ class GroupMember(_message.Message):
     IS_STUCK_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_EPOCH_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     client_id: str
     address: str
@@ -273,23 +322,48 @@ class GroupMember(_message.Message):
     is_stuck: bool
     host: str
     pid: int
-    def __init__(self, member_id: _Optional[str] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., assigned: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., is_stuck: bool = ..., host: _Optional[str] = ..., pid: _Optional[int] = ...) -> None: ...
+    revoked_epoch: int
+    def __init__(self, member_id: _Optional[str] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., assigned: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., is_stuck: bool = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., revoked_epoch: _Optional[int] = ...) -> None: ...
 
 class ResetOffsetsRequest(_message.Message):
-    __slots__ = ("group", "offsets", "may_create", "beginnings")
+    __slots__ = ("group", "offsets", "may_create", "beginnings", "reset_id")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     MAY_CREATE_FIELD_NUMBER: _ClassVar[int]
     BEGINNINGS_FIELD_NUMBER: _ClassVar[int]
+    RESET_ID_FIELD_NUMBER: _ClassVar[int]
     group: str
     offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
     may_create: bool
     beginnings: GroupBeginnings
-    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., may_create: bool = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ...) -> None: ...
+    reset_id: int
+    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., may_create: bool = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ..., reset_id: _Optional[int] = ...) -> None: ...
 
-class ResetOffsetsResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+class PauseGroupRequest(_message.Message):
+    __slots__ = ("group", "pause")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    pause: bool
+    def __init__(self, group: _Optional[str] = ..., pause: bool = ...) -> None: ...
+
+class SkipRecordRequest(_message.Message):
+    __slots__ = ("group", "record", "undo", "is_restored")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    UNDO_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    record: SkippedRecord
+    undo: bool
+    is_restored: bool
+    def __init__(self, group: _Optional[str] = ..., record: _Optional[_Union[SkippedRecord, _Mapping]] = ..., undo: bool = ..., is_restored: bool = ...) -> None: ...
+
+class GroupChanged(_message.Message):
+    __slots__ = ("epoch",)
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    def __init__(self, epoch: _Optional[int] = ...) -> None: ...
 
 class DeleteGroupRequest(_message.Message):
     __slots__ = ("group",)

@@ -12,6 +12,8 @@ FEATURE_LEVEL: Final = 29
 """The latest feature level that this version supports."""
 PREVIOUS_LEVEL: Final = 28
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
+GROUP_REPAIRS_LEVEL: Final = 29
+"""A group can be paused, be reset while it runs, skip records, and store failures (rules G12 to G15)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 OFFSET_MAX: Final = 1 << 63
@@ -154,3 +154,10 @@ def ranges_of(offsets: Iterable[int]) -> list[tuple[int, int]]:
         else:
             made.append((offset, offset + 1))
     return made
+
+
+def first_unskipped(offset: int, skipped: Container[int]) -> int:
+    """Return the first offset from this one on that is not skipped."""
+    while offset in skipped:
+        offset += 1
+    return offset

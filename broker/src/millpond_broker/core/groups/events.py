@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
+from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
 
 AS_KNOWN: Final = -1
 """A metadata version older than any real one. In `Joined`, it means "keep the pattern's known topics"."""
@@ -25,6 +26,7 @@ class GroupCreated(NamedTuple):
     at_ms: int
     epoch: int = 0
     metadata_version: int = 0
+    follows_skips: bool = False
 
 
 class Joined(NamedTuple):
@@ -46,6 +48,7 @@ class Joined(NamedTuple):
     address: str
     host: str = ""
     pid: int = 0
+    follows_skips: bool = False
 
 
 class Left(NamedTuple):
@@ -153,6 +156,45 @@ class PatternBegun(NamedTuple):
     pattern: str
 
 
+class Paused(NamedTuple):
+    """The group was paused or resumed. The members of a paused group get no partitions (rule G12)."""
+
+    group: str
+    is_paused: bool
+
+
+class Reset(NamedTuple):
+    """An operator has set the positions in these partitions. Their present holders, and open transactions, no
+    longer move them (rule G13).
+    """
+
+    group: str
+    reset_id: int
+    topic_id: str = ""
+    partitions: tuple[int, ...] = ()
+
+
+class Skipped(NamedTuple):
+    """The group skips the record with this offset and timestamp. None: it no longer does (rule G14)."""
+
+    group: str
+    topic_id: str
+    partition: int
+    offset: int
+    timestamp: int | None
+
+
+class Failed(NamedTuple):
+    """A member has failed to process a record (rule G15)."""
+
+    group: str
+    topic_id: str
+    partition: int
+    offset: int
+    error_type: str
+    since_ms: int
+
+
 class OffsetsDeleted(NamedTuple):
     """The group's committed offsets for a topic are dropped, because the topic was deleted."""
 
@@ -172,6 +214,10 @@ class EpochReached(NamedTuple):
     epoch: int
 
 
+def _level_of_fields(event: Event) -> int:
+    return GROUP_REPAIRS_LEVEL if isinstance(event, Joined) and event.follows_skips else 0
+
+
 CODEC: Final = EventCodec(
     {
         "group-created": GroupCreated,
@@ -189,6 +235,12 @@ CODEC: Final = EventCodec(
         "staged-ended": StagedEnded,
         "counted": Counted,
         "pattern-begun": PatternBegun,
+        "paused": Paused,
+        "reset": Reset,
+        "skipped": Skipped,
+        "failed": Failed,
     },
+    dict.fromkeys(("paused", "reset", "skipped", "failed"), GROUP_REPAIRS_LEVEL),
+    _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

@@ -26,6 +26,7 @@ from millpond.wire.errors import (
 from millpond.wire.names import check_consumer_group_name, check_group_name
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
+from millpond_broker.core.groups import repairs
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import ASSIGNORS, Partition
 from millpond_broker.core.groups.rebalance import rebalance
@@ -154,7 +155,7 @@ class GroupMachine:
             holding = group.held.get(partition)
             if holding is None or not holding.allows_commit(request.member, request.epoch):
                 refused.append(partition)
-            else:
+            elif not holding.is_reset:
                 stored[partition] = position
         return Decision(_commit_events(request.group, stored), reply=tuple(refused))
 
@@ -164,7 +165,11 @@ class GroupMachine:
         refused = []
         for partition in request.positions:
             holding = group.held.get(partition)
-            if holding is None or not holding.allows_commit(request.member, request.epoch):
+            if (
+                holding is None
+                or holding.is_reset
+                or not holding.allows_commit(request.member, request.epoch)
+            ):
                 refused.append(partition)
         if refused:
             return Decision(reply=tuple(refused))
@@ -197,7 +202,7 @@ class GroupMachine:
     def _fetch_positions(self, request: r.FetchPositions, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
         if group is None:
-            return Decision(reply={})
+            return Decision(reply=r.Resumption({}, {}))
         if group.is_staged(request.partitions):
             # The position is unknown until the transaction ends (rule 23). This error is chosen because
             # clients of every version retry it after a moment.
@@ -207,7 +212,11 @@ class GroupMachine:
             position = group.positions.get(topic_id, {}).get(number)
             if position is not None:
                 positions[topic_id, number] = Position(*position)
-        return Decision(reply=positions)
+        skips = {it: group.skips[it] for it in request.partitions if it in group.skips}
+        return Decision(reply=r.Resumption(positions, skips, group.reset_id))
+
+    def _report_failure(self, request: r.ReportFailure, now_ms: int) -> Decision:
+        return repairs.note_failure(request, self._group_with_member(request.group, request.member), now_ms)
 
     def _group_with_member(self, name: str, member: str) -> Group:
         group = self.state.groups.get(name)
@@ -255,16 +264,32 @@ class GroupMachine:
         return Decision([e.GroupDeleted(request.group)])
 
     def _reset_positions(self, request: r.ResetPositions, _now_ms: int) -> Decision:
-        group = self._group_without_members(request.group)
+        group = (self._consumer_group if request.reset_id else self._group_without_members)(request.group)
+        if request.reset_id and request.reset_id == group.reset_id:
+            return Decision(reply=group.epoch)
         topics = request.topics
         _check_partitions(group, request.positions, topics)
         _check_positions(request.positions)
-        if group.is_staged(request.positions):
+        # The caller awaits a member's transaction, through the revocation of its partitions.
+        if group.is_staged(request.positions, except_by=group.members):
             raise BrokerNotReady(reason="a transaction that commits offsets of the group has not ended")
         events: list[Event] = [*_commit_events(request.group, request.positions, topics.version)]
         if request.beginnings is not None:
             events += _beginning_events(request.group, group, request.beginnings, topics)
+        if request.reset_id:
+            return repairs.reset(request, group, self.state.epoch + 1, events)
         return Decision(events)
+
+    def _pause(self, request: r.Pause, _now_ms: int) -> Decision:
+        return repairs.pause(request, self._consumer_group(request.group), self.state.epoch + 1)
+
+    def _skip(self, request: r.Skip, _now_ms: int) -> Decision:
+        group = self._consumer_group(request.group)
+        _check_partitions(group, [request.partition], request.topics)
+        if request.partition[0] not in {**group.positions, **group.counted} and request.timestamp is not None:
+            topic, _ = request.topics.by_id[request.partition[0]]
+            raise InvalidRequest(reason=f"group {request.group!r} does not read {topic}")
+        return repairs.skip(request, group, self.state.epoch + 1)
 
     def _delete(self, request: r.DeleteGroup, _now_ms: int) -> Decision:
         self._group_without_members(request.group)
@@ -288,6 +313,9 @@ class GroupMachine:
                 for topic_id, positions in group.positions.items()
                 for number, position in positions.items()
             },
+            revoked_epochs={member: min(epochs.values()) for member, epochs in group.revoked.items()},
+            skips=group.skips.copy(),
+            failures=group.failures.copy(),
             beginnings=_beginnings_of(group) if request.with_beginnings else None,
         )
         return Decision(reply=description)
@@ -298,11 +326,14 @@ class GroupMachine:
             raise UnknownGroup(group=name)
         return group
 
-    def _group_without_members(self, name: str) -> Group:
-        """Return a consumer group that an administrator may change. Raises unless it exists and is empty."""
+    def _consumer_group(self, name: str) -> Group:
         group = self._existing_group(name)
         if group.kind != CONSUMERS:
             raise InvalidRequest(reason=f"group {name!r} belongs to {group.kind}")
+        return group
+
+    def _group_without_members(self, name: str) -> Group:
+        group = self._consumer_group(name)
         if group.members:
             raise GroupNotEmpty(group=name, members=_name_members(group.members))
         return group
@@ -316,11 +347,14 @@ class GroupMachine:
         r.CommitUnsubscribed: _commit_unsubscribed,
         r.EndStaged: _end_staged,
         r.FetchPositions: _fetch_positions,
+        r.ReportFailure: _report_failure,
         r.Rebalance: _rebalance,
         r.ExpireGroups: _expire_groups,
         r.ClaimName: _claim_name,
         r.ReleaseName: _release_name,
         r.ResetPositions: _reset_positions,
+        r.Pause: _pause,
+        r.Skip: _skip,
         r.DeleteGroup: _delete,
         r.ListGroups: _list,
         r.DescribeGroup: _describe,
@@ -341,14 +375,21 @@ def _joined_event(request: r.Join, epoch: int) -> e.Joined:
         request.address,
         request.host,
         request.pid,
+        request.follows_skips,
     )
 
 
 def _is_plain_reconnect(group: Group, known: Member, joined: e.Joined) -> bool:
     """Whether a member merely reconnected with the same settings, so that nothing needs to be stored."""
     has_same_subscription = group.topics_of(known) == joined.topics and known.pattern == joined.pattern
-    settings = (known.assignor, known.session_ms, known.client_id, known.address)
-    new_settings = (joined.assignor, joined.session_ms, joined.client_id, joined.address)
+    settings = (known.assignor, known.session_ms, known.client_id, known.address, known.follows_skips)
+    new_settings = (
+        joined.assignor,
+        joined.session_ms,
+        joined.client_id,
+        joined.address,
+        joined.follows_skips,
+    )
     return has_same_subscription and settings == new_settings
 
 
@@ -371,7 +412,9 @@ def _name_members(members: Mapping[str, Member]) -> str:
 
 
 def _summary(name: str, group: Group) -> r.GroupSummary:
-    if not group.members:
+    if group.is_paused:
+        state = "paused"
+    elif not group.members:
         state = "empty"
     elif group.is_balanced and not group.revoked:
         state = "stable"

@@ -25,7 +25,8 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     The reply is False if the request's metadata are older than the group's. They could lack a topic that
     exists, which would then be taken for deleted (rule G9).
     """
-    name, topics, withholds = request
+    name, topics = request.group, request.topics
+    withholds = request.withholds or group.is_paused
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
@@ -56,6 +57,21 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     if events or not group.is_balanced:
         events.append(e.Rebalanced(name, topics.version))
     return Decision(events, reply=True, effects=effects)
+
+
+def revocations(
+    name: str, group: Group, partitions: Iterable[Partition], epoch: int, *, returns: bool
+) -> tuple[list[Event], list[Event]]:
+    """Return the events that revoke partitions outside a rebalance, and those that members must be sent.
+
+    `returns`: each partition then goes to the member that it is meant for. Otherwise nobody gets it.
+    """
+    moves = _Moves(name, epoch)
+    for partition in partitions:
+        holding = group.held.get(partition)
+        if holding is not None and not (returns and holding.revoked_epoch):
+            moves.revoke(partition, holding, receiver=holding.member if returns else "")
+    return moves.events()
 
 
 def _has_revocation_for_nobody(group: Group) -> bool:
@@ -172,7 +188,7 @@ class _Moves:
         if holding is None:
             self._assigned.setdefault((member, topic_id), []).append(number)
         elif holding.target != member:
-            self._revoke(partition, holding, receiver=member)
+            self.revoke(partition, holding, receiver=member)
 
     def unassign(self, partition: Partition, group: Group, topics: Topics) -> None:
         """Record the step for a held partition that has no subscriber, or no longer exists."""
@@ -181,9 +197,9 @@ class _Moves:
         if topic_id not in topics.by_id:
             self._released.setdefault((holding.member, topic_id), []).append(number)
         elif holding.target:
-            self._revoke(partition, holding, receiver="")
+            self.revoke(partition, holding, receiver="")
 
-    def _revoke(self, partition: Partition, holding: Holding, *, receiver: str) -> None:
+    def revoke(self, partition: Partition, holding: Holding, *, receiver: str) -> None:
         """Record that the holder must give a partition up, or who gets one that is revoked already.
 
         A revocation is never taken back, even if the holder itself becomes the receiver: the holder may have

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
-from millpond_broker.core.groups.state import CONSUMERS, Member, Position
+from millpond_broker.core.groups.state import CONSUMERS, Failure, Member, Position
 from millpond_broker.core.transactions.log import Transaction
 
 # --- members -----------------------------------------------------------------------------------------
@@ -47,6 +47,8 @@ class Join(NamedTuple):
     address: str = ""
     host: str = ""
     pid: int = 0
+    follows_skips: bool = False
+    """Whether the member leaves out the records that the group skips (rule G14)."""
 
 
 class Assignment(NamedTuple):
@@ -127,10 +129,31 @@ class CommitUnsubscribed(NamedTuple):
 
 
 class FetchPositions(NamedTuple):
-    """Read committed positions. The reply maps partitions to positions, and omits those that have none."""
+    """Read where the group continues in some partitions. The reply is a `Resumption`."""
 
     group: str
     partitions: Sequence[Partition]
+
+
+class Resumption(NamedTuple):
+    """What a member needs to begin reading. Partitions without a position, or without skips, are omitted."""
+
+    positions: Mapping[Partition, Position]
+    skips: Mapping[Partition, Mapping[int, int]]
+    reset_id: int = 0
+
+
+class ReportFailure(NamedTuple):
+    """A member has failed to process a record (rule G15). The report counts only if a commit would."""
+
+    group: str
+    member: str
+    epoch: int
+    partition: Partition
+    offset: int
+    error_type: str
+    message: str
+    """Only the host keeps this."""
 
 
 # --- the host ----------------------------------------------------------------------------------------
@@ -205,13 +228,34 @@ class Beginnings(NamedTuple):
 
 
 class ResetPositions(NamedTuple):
-    """Set the committed offsets of a group that has no members. The partitions must exist."""
+    """Set a group's committed offsets. The partitions must exist. The reply is as in `repairs.py`."""
 
     group: str
     positions: Mapping[Partition, Position]
     topics: Topics
     beginnings: Beginnings | None = None
     """Those of the group in another cluster, which a restore adds."""
+    reset_id: int = 0
+    """A random number, the same if the request is repeated. 0: the group must have no members."""
+
+
+class Pause(NamedTuple):
+    """Pause or resume a group (rule G12)."""
+
+    group: str
+    is_paused: bool
+
+
+class Skip(NamedTuple):
+    """Have the members leave out the record with this offset and timestamp, or with None no longer."""
+
+    group: str
+    partition: Partition
+    offset: int
+    timestamp: int | None
+    topics: Topics
+    is_restored: bool = False
+    """Whether the skip comes from another cluster, so that the group may not have had a member here."""
 
 
 class DeleteGroup(NamedTuple):
@@ -225,7 +269,7 @@ class ListGroups(NamedTuple):
 
 
 class GroupSummary(NamedTuple):
-    """One group in a listing. `state` is "empty", "stable", or "rebalancing" while partitions are moving."""
+    """One group in a listing. `state` is "paused", "empty", "stable" or "rebalancing"."""
 
     group: str
     kind: str
@@ -248,4 +292,8 @@ class GroupDescription(NamedTuple):
     members: Mapping[str, Member]
     holders: Mapping[Partition, str]
     positions: Mapping[Partition, Position]
+    revoked_epochs: Mapping[str, int]
+    """By member, the epoch of its oldest revocation that is not confirmed."""
+    skips: Mapping[Partition, Mapping[int, int]]
+    failures: Mapping[Partition, Failure]
     beginnings: Beginnings | None = None

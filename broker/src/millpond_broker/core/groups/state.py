@@ -11,7 +11,7 @@ The invariants are:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -49,6 +49,7 @@ class Member(NamedTuple):
     address: str
     host: str = ""
     pid: int = 0
+    follows_skips: bool = False
 
 
 class Matches(NamedTuple):
@@ -67,6 +68,8 @@ class Holding(NamedTuple):
     """The epoch in which the partition was revoked, or 0 if it is not revoked."""
     receiver: str = ""
     """The member that gets the partition after the revocation, or "" for none."""
+    is_reset: bool = False
+    """Whether an operator has set the position since. The member's commits then have no effect (rule G13)."""
 
     @property
     def target(self) -> str:
@@ -92,6 +95,14 @@ class Position(NamedTuple):
     next_offset: int
     leader_epoch: int = -1
     note: str = ""
+
+
+class Failure(NamedTuple):
+    """The record on which a partition's reader has last failed, and when it first did (rule G15)."""
+
+    offset: int
+    error_type: str
+    since_ms: int
 
 
 StoredPosition = tuple[int, int, str]
@@ -141,21 +152,45 @@ class Group:
     """The patterns with which the group has read, the latest last (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """The positions of transactions that, as far as the group knows, are still open (rule 23)."""
+    is_paused: bool = False
+    reset_id: int = 0
+    """Identifies the latest reset, so that neither a repeated request nor a member takes it for another."""
+    skips: dict[Partition, dict[int, int]] = field(default_factory=dict)
+    """The timestamps of the records that members leave out, by partition and offset (rule G14)."""
+    follows_skips: bool = False
+    """Whether the member that has joined last leaves such records out."""
+    failures: dict[Partition, Failure] = field(default_factory=dict)
+    """No failure is below its partition's position, or at a skipped offset."""
 
     @property
     def depends_on_topics(self) -> bool:
         """Whether a change of topics can affect the group. Never true for the group of a queue."""
         return bool(self.members or self.held or self.positions or self.counted)
 
-    def is_staged(self, partitions: Iterable[Partition]) -> bool:
-        """Whether an open transaction has staged a position in one of these partitions."""
+    def is_staged(self, partitions: Iterable[Partition], *, except_by: Container[str] = ()) -> bool:
+        """Whether an open transaction has staged a position in one of these partitions.
+
+        `except_by`: the members whose transactions do not count.
+        """
         if not self.staged:
             return False
         return any(
             number in staged.positions.get(topic_id, ())
             for topic_id, number in partitions
             for staged in self.staged.values()
+            if staged.member not in except_by
         )
+
+    def move_to(self, topic_id: str, positions: Iterable[tuple[int, StoredPosition]]) -> None:
+        """Set positions in one topic, by partition number. A failure ends once the position has passed it."""
+        stored = self.positions.setdefault(topic_id, {})
+        stored.update(positions)
+        if self.failures:
+            self.failures = {
+                (its_id, number): failure
+                for (its_id, number), failure in self.failures.items()
+                if its_id != topic_id or number not in stored or stored[number][0] <= failure.offset
+            }
 
     def topics_of(self, member: Member) -> tuple[str, ...]:
         """Return the names of the topics that a member subscribes to."""
@@ -194,7 +229,11 @@ class GroupsState:
     def _apply_created(self, event: e.GroupCreated) -> None:
         assert event.group not in self.groups, "a name is taken once"
         self.groups[event.group] = Group(
-            event.kind, event.at_ms, epoch=event.epoch, metadata_version=event.metadata_version
+            event.kind,
+            event.at_ms,
+            epoch=event.epoch,
+            metadata_version=event.metadata_version,
+            follows_skips=event.follows_skips,
         )
 
     def _apply_joined(self, event: e.Joined) -> None:
@@ -212,7 +251,9 @@ class GroupsState:
             address=event.address,
             host=event.host,
             pid=event.pid,
+            follows_skips=event.follows_skips,
         )
+        group.follows_skips = event.follows_skips
         if event.pattern:
             matches = group.patterns.get(event.pattern)
             if matches is None or matches.metadata_version <= event.metadata_version:
@@ -270,7 +311,7 @@ class GroupsState:
             assert held.member == event.member, "only its holder is asked for a partition"
             # A new receiver does not restart the time in which the holder must confirm.
             revoked_epoch = held.revoked_epoch or event.epoch
-            group.set_holder(partition, Holding(held.member, held.since_epoch, revoked_epoch, event.receiver))
+            group.set_holder(partition, held._replace(revoked_epoch=revoked_epoch, receiver=event.receiver))
         self._advance_epoch(group, event.epoch)
 
     def _apply_released(self, event: e.Released) -> None:
@@ -287,8 +328,7 @@ class GroupsState:
         group = self.groups[event.group]
         group.metadata_version = max(group.metadata_version, event.metadata_version)
         rows = zip(event.next_offsets, event.leader_epochs, event.notes, strict=True)
-        positions = zip(event.partitions, rows, strict=True)
-        group.positions.setdefault(event.topic_id, {}).update(positions)
+        group.move_to(event.topic_id, zip(event.partitions, rows, strict=True))
 
     def _apply_staged(self, event: e.Staged) -> None:
         transactions = self.groups[event.group].staged
@@ -303,7 +343,7 @@ class GroupsState:
         staged = group.staged.pop(Transaction(event.producer_id, event.epoch))
         if event.is_committed:
             for topic_id, positions in staged.positions.items():
-                group.positions.setdefault(topic_id, {}).update(positions)
+                group.move_to(topic_id, positions.items())
 
     def _apply_counted(self, event: e.Counted) -> None:
         group = self.groups[event.group]
@@ -318,10 +358,43 @@ class GroupsState:
     def _apply_pattern_begun(self, event: e.PatternBegun) -> None:
         self.groups[event.group].begun += (event.pattern,)
 
+    def _apply_paused(self, event: e.Paused) -> None:
+        group = self.groups[event.group]
+        group.is_paused = event.is_paused
+        self._mark_unbalanced(group, group.epoch)
+
+    def _apply_reset(self, event: e.Reset) -> None:
+        group = self.groups[event.group]
+        group.reset_id = event.reset_id
+        for number in event.partitions:
+            partition = (event.topic_id, number)
+            group.failures.pop(partition, None)
+            if partition in group.held:
+                assert group.held[partition].revoked_epoch, "its holder gets it anew"
+                group.held[partition] = group.held[partition]._replace(is_reset=True)
+            for staged in group.staged.values():
+                staged.positions.get(event.topic_id, {}).pop(number, None)
+
+    def _apply_skipped(self, event: e.Skipped) -> None:
+        group, partition = self.groups[event.group], (event.topic_id, event.partition)
+        skips = {at: it for at, it in group.skips.pop(partition, {}).items() if at != event.offset}
+        if event.timestamp is not None:
+            skips[event.offset] = event.timestamp
+        if skips:
+            group.skips[partition] = skips  # a new dictionary, since replies and snapshots share the old one
+        if partition in group.failures and group.failures[partition].offset in skips:
+            del group.failures[partition]
+
+    def _apply_failed(self, event: e.Failed) -> None:
+        failure = Failure(event.offset, event.error_type, event.since_ms)
+        self.groups[event.group].failures[event.topic_id, event.partition] = failure
+
     def _apply_offsets_deleted(self, event: e.OffsetsDeleted) -> None:
         group = self.groups[event.group]
         group.positions.pop(event.topic_id, None)
         group.counted.pop(event.topic_id, None)
+        group.skips = {key: it for key, it in group.skips.items() if key[0] != event.topic_id}
+        group.failures = {key: it for key, it in group.failures.items() if key[0] != event.topic_id}
 
     def _apply_deleted(self, event: e.GroupDeleted) -> None:
         del self.groups[event.group]
@@ -342,6 +415,10 @@ class GroupsState:
         e.StagedEnded: _apply_staged_ended,
         e.Counted: _apply_counted,
         e.PatternBegun: _apply_pattern_begun,
+        e.Paused: _apply_paused,
+        e.Reset: _apply_reset,
+        e.Skipped: _apply_skipped,
+        e.Failed: _apply_failed,
         e.OffsetsDeleted: _apply_offsets_deleted,
         e.GroupDeleted: _apply_deleted,
         e.EpochReached: _apply_epoch_reached,
@@ -368,6 +445,11 @@ def _copy_for_snapshot(group: Group) -> Group:
         counted=group.counted.copy(),
         named=group.named.copy(),
         begun=group.begun,
+        is_paused=group.is_paused,
+        reset_id=group.reset_id,
+        skips=group.skips.copy(),
+        follows_skips=group.follows_skips,
+        failures=group.failures.copy(),
         staged={
             transaction: StagedPositions(staged.member, _copy_positions(staged.positions))
             for transaction, staged in group.staged.items()
@@ -384,7 +466,14 @@ def _copy_positions(
 def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
     yield e.EpochReached(epoch)
     for name, group in groups:
-        yield e.GroupCreated(name, group.kind, group.empty_since_ms or 0, group.epoch, group.metadata_version)
+        yield e.GroupCreated(
+            name,
+            group.kind,
+            group.empty_since_ms or 0,
+            group.epoch,
+            group.metadata_version,
+            group.follows_skips,
+        )
         patterns = group.patterns.copy()
         for member_id, member in group.members.items():
             matches = Matches(e.AS_KNOWN, member.topics)
@@ -403,8 +492,10 @@ def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Ev
                 member.address,
                 member.host,
                 member.pid,
+                member.follows_skips,
             )
         yield from _assignment_events(name, group.held)
+        yield from _repair_events(name, group)
         if group.is_balanced:
             yield e.Rebalanced(name, group.metadata_version)
         for topic_id, positions in group.positions.items():
@@ -417,6 +508,22 @@ def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Ev
         for transaction, staged in group.staged.items():
             for topic_id, positions in staged.positions.items():
                 yield from staged_events(name, transaction, staged.member, topic_id, positions)
+                if not positions:  # a reset has dropped them, but the transaction's end is still to come
+                    yield e.Staged(name, *transaction, staged.member, topic_id, (), (), (), ())
+
+
+def _repair_events(name: str, group: Group) -> Iterator[Event]:
+    if group.is_paused:
+        yield e.Paused(name, is_paused=True)
+    if group.reset_id:
+        yield e.Reset(name, group.reset_id)
+    for (topic_id, number), holding in group.held.items():
+        if holding.is_reset:
+            yield e.Reset(name, group.reset_id, topic_id, (number,))
+    for partition, skips in group.skips.items():
+        yield from (e.Skipped(name, *partition, *skip) for skip in skips.items())
+    for partition, failure in group.failures.items():
+        yield e.Failed(name, *partition, failure.offset, failure.error_type, failure.since_ms)
 
 
 def committed_events(

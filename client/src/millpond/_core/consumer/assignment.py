@@ -237,15 +237,33 @@ class Assignment:
         self.finish_all()
         self._clear_in_hand()
 
-    def put_back(self) -> None:
-        """Rewind to the records that the program will not finish processing, to deliver them again."""
+    def put_back(self, finished_to: tuple[TopicPartition, int] | None = None) -> None:
+        """Rewind to the records that the program will not finish processing, to deliver them again.
+
+        `finished_to`: it has finished those of this partition before this offset.
+        """
         if self._in_hand is InHand.NOTHING:
             return
         self.finish_others()
+        for cursor in self._touched:
+            if finished_to is not None and cursor.key == finished_to[0] and self._is_in_hand(cursor):
+                self._finish(cursor, finished_to[1])
         for partition, cursor in self.reading.items():
             if self._is_in_hand(cursor):
                 self._rewind(partition, self._finished[partition])
         self._clear_in_hand()
+
+    def unfinished(self) -> dict[Cursor, range]:
+        """Return the offsets of the records that the program is processing, in the partitions read here."""
+        self.finish_others()
+        offsets = {
+            cursor: range(self._finished[partition], self._record_reader.handed_out_to(cursor))
+            for partition, cursor in self.reading.items()
+            if self._is_in_hand(cursor)
+        }
+        if self._in_hand is InHand.RECORD:  # markers may follow the record
+            return {cursor: its[:1] for cursor, its in offsets.items() if its}
+        return {cursor: its for cursor, its in offsets.items() if its}
 
     def _clear_in_hand(self) -> None:
         self._in_hand = InHand.NOTHING
@@ -404,6 +422,7 @@ class Assignment:
 
         Raises CommitFenced for a partition that is not read here. In a topic that was deleted and created
         again, it also does for an offset that was not reached, since that may be one of the former topic.
+        After a reset, it does for an offset that was not read since (rule G13).
         """
         partitions = {cursor.key: partition for partition, cursor in self.reading.items()}
         positions = {}
@@ -417,7 +436,8 @@ class Assignment:
                 raise CommitFenced(group=self._member.group)
             cursor = self.reading[partition]
             is_read = offset <= self._record_reader.position(cursor)
-            if cursor.times is not None and not is_read:
+            is_before_reset = cursor.was_reset and not (is_read and offset >= self._lowest_read[partition])
+            if is_before_reset or (cursor.times is not None and not is_read):
                 raise CommitFenced(group=self._member.group)
             if is_read:
                 positions[partition] = Position(offset, cursor.read_epoch)

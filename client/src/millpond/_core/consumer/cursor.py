@@ -8,7 +8,7 @@ is given.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -102,6 +102,10 @@ class Cursor:
     """
     wanted_times: range | None = None
     """If set, records with other timestamps are skipped."""
+    skips: Mapping[int, int] | None = None
+    """The timestamps of the records that the reader's group skips, by offset (rule G14)."""
+    was_reset: bool = False
+    """Whether the program may have records of this partition from before its group's reset (rule G13)."""
     compacted_to: int = 0
     """How far compaction may have compared keys. The record that replaced a removed one may lie up to here,
     so a reader that stops earlier can miss keys (rule 24).

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from millpond._core.consumer.cursor import Cursor
 from millpond.wire.errors import MillpondError
 from millpond.wire.records.batch import Batch
+from millpond.wire.records.header import Attributes
 
 
 class FetchedBatch:
@@ -111,6 +112,22 @@ class FetchBuffer:
         self._items.popleft()
         self.bytes -= item.size_bytes
         return item
+
+    def bring_forward(self, cursor: Cursor, records: int) -> None:
+        """Move a partition's next items to the front, until they have this many records."""
+        moved: list[Fetched] = []
+        passed: list[Fetched] = []
+        while self._items and records > 0:
+            item = self._items.popleft()
+            (moved if item.cursor is cursor else passed).append(item)
+            if (
+                item.cursor is cursor
+                and isinstance(item, FetchedBatch)
+                and item.generation == cursor.generation
+            ):
+                is_marker = item.batch.header.attributes & Attributes.CONTROL
+                records -= 0 if is_marker else item.batch.header.record_count
+        self._items.extendleft(reversed(moved + passed))
 
     def has_stale_next(self) -> bool:
         """Whether the oldest item's partition was moved or removed since the item was fetched."""

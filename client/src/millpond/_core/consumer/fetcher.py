@@ -722,7 +722,7 @@ def _gap_remedy(group: str | None, key: TopicPartition, resumed_at: int, *, is_l
     # A shift by 0 moves the group to the log start in each partition where it is before that.
     where = f"--partition {key.partition} --to {resumed_at}" if is_lost else "--shift 0"
     command = f"millpond group reset-offsets {shlex.quote(group)} --topic {key.topic} {where}"
-    return f"To skip the deleted records, stop the group's members and run: {command}"
+    return f"To skip the deleted records, run: {command}"
 
 
 def _epoch_of(header: BatchHeader) -> int | None:

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from millpond._core.backoff import Backoff
@@ -69,6 +70,7 @@ class Subscribed(NamedTuple):
     topics: tuple[str, ...]
     pattern: str = ""
     metadata_version: int = 0
+    follows_skips: bool = False
 
 
 class Join(NamedTuple):
@@ -112,7 +114,17 @@ class Leave(NamedTuple):
     """Leave the group."""
 
 
-Request = Join | Heartbeat | Commit | Confirm | FetchOffsets | Leave
+class ReportFailure(NamedTuple):
+    """Say that the program has failed on a record. The request has no response (rule G15)."""
+
+    epoch: int
+    partition: Partition
+    offset: int
+    error_type: str
+    message: str
+
+
+Request = Join | Heartbeat | Commit | Confirm | FetchOffsets | ReportFailure | Leave
 
 
 # --- messages from the coordinator ---------------------------------------------------------------------
@@ -143,7 +155,15 @@ class Fenced(NamedTuple):
     """Whether the commit renewed the session, as a heartbeat does."""
 
 
-Answer = Assignment | Fenced | Mapping[Partition, Position] | MillpondError | None
+class Offsets(NamedTuple):
+    """The response to FetchOffsets. `skips` has the timestamps of skipped records by offset (rule G14)."""
+
+    positions: Mapping[Partition, Position]
+    skips: Mapping[Partition, Mapping[int, int]] = MappingProxyType({})
+    reset_id: int = 0
+
+
+Answer = Assignment | Fenced | Offsets | MillpondError | None
 
 
 # --- events for the consumer ---------------------------------------------------------------------------
@@ -157,6 +177,9 @@ class StartReading(NamedTuple):
     """Partitions that this member lost when the group dropped it, and in which no other member has committed
     since. The member may continue where it had stopped (rule G7).
     """
+    skips: Mapping[Partition, Mapping[int, int]] = MappingProxyType({})
+    reset: frozenset[Partition] = frozenset()
+    """Partitions that this member has read before the group's latest reset (rule G13)."""
 
 
 class Revoke(NamedTuple):
@@ -249,6 +272,10 @@ class Member:
         """For each partition lost when the group dropped this member: every position that the group may have
         stored then. If the group still has one of these later, no other member has committed there.
         """
+        self._reset_ids: dict[Partition, int] = {}
+        """The group's latest reset when this member last began to read each partition."""
+        self._reports: dict[Partition, ReportFailure] = {}
+        """The failures that wait to be sent."""
         self._sent: dict[int, _SentRequest] = {}
         """The unanswered requests of the current stream, by request id."""
         self._last_request = 0
@@ -346,6 +373,8 @@ class Member:
             yield self._send(FetchOffsets(partitions), now, answer_to=on_offsets)
         if self._committing is None and self._pending:
             yield self._take_commit(now)
+        while self._reports:
+            yield 0, self._reports.popitem()[1]
         released = self._holdings_without_request(_State.RELEASED)
         if released and not any(map(self._is_uncommitted, released)):
             for holding in released.values():
@@ -476,9 +505,9 @@ class Member:
                         on_result(CommitFenced(group=self.group))
                     else:
                         on_result(None)
-            case FetchOffsets(), Mapping() as offsets if sent.answer_to is not None:
-                sent.answer_to(offsets)
-            case FetchOffsets(partitions=partitions), Mapping() as offsets:
+            case FetchOffsets(), Offsets() as offsets if sent.answer_to is not None:
+                sent.answer_to(offsets.positions)
+            case FetchOffsets(partitions=partitions), Offsets() as offsets:
                 self._start_reading(partitions, sent.concerns, offsets)
             case Confirm(partitions=partitions), _:
                 for partition, holding in zip(partitions, sent.concerns, strict=True):
@@ -524,20 +553,26 @@ class Member:
         self,
         partitions: Sequence[Partition],
         holdings: Sequence[_Holding],
-        offsets: Mapping[Partition, Position],
+        offsets: Offsets,
     ) -> None:
         """Handle the committed offsets of NEW partitions. Those revoked or lost meanwhile are ignored."""
         starts = {}
         unmoved = set()
+        reset = set()
         for partition, holding in zip(partitions, holdings, strict=True):
             if self._held.get(partition) is holding and holding.state is _State.NEW:
                 holding.state = _State.READING
                 holding.is_asked = False
-                starts[partition] = holding.committed = offsets.get(partition)
+                starts[partition] = holding.committed = offsets.positions.get(partition)
+                if self._reset_ids.get(partition, offsets.reset_id) != offsets.reset_id:
+                    reset.add(partition)
+                self._reset_ids[partition] = offsets.reset_id
                 if holding.committed in self._positions_when_dropped.pop(partition, ()):
                     unmoved.add(partition)
         if starts:
-            self.events.append(StartReading(starts, frozenset(unmoved)))
+            self.events.append(
+                StartReading(starts, frozenset(unmoved - reset), offsets.skips, frozenset(reset))
+            )
 
     def _revoke(self, partitions: Iterable[Partition]) -> None:
         """Revoke partitions. One that is not read yet is released at once, without the consumer."""
@@ -665,6 +700,11 @@ class Member:
         self._pending.may_wait &= may_wait
         if on_result is not None:
             self._pending.waiting.append((frozenset(offsets), on_result))
+
+    def report_failure(self, partition: Partition, offset: int, error_type: str, message: str) -> None:
+        """Tell the group of a record on which the program has failed, unless the stream breaks first."""
+        if self.holds(partition):
+            self._reports[partition] = ReportFailure(self.epoch, partition, offset, error_type, message)
 
     def release(self, partitions: Iterable[Partition]) -> None:
         """Release revoked partitions, which the consumer has finished and committed."""

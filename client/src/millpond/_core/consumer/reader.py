@@ -32,6 +32,7 @@ from millpond._core.consumer.record_batch import (
     deserialize_batch,
     deserialize_record,
     stamped_in,
+    without_skipped,
 )
 from millpond._serde.serdes import is_stateless
 from millpond.wire.errors import DeserializationError, MillpondError
@@ -431,6 +432,8 @@ class RecordReader(Generic[K, V]):
         content = [] if is_skipped else decode_fetched(item, self._reading, form)
         if item.cursor.wanted_times is not None:
             content = stamped_in(item.cursor.wanted_times, content)
+        if item.cursor.skips:
+            content = without_skipped(item.cursor.skips, item, content)
         if item.cursor.times is not None:
             item.cursor.times = _widen_time_range(item.cursor.times, content)
         is_raw = self._has_deserializers and _has_good_records(content)

@@ -319,6 +319,19 @@ def stamped_in(times: range, content: Records | Refused) -> Records | Refused:
     return records and as_batch(records, content.next_offset)
 
 
+def without_skipped(
+    skips: Mapping[int, int], item: FetchedBatch, content: Records | Refused
+) -> Records | Refused:
+    """Remove the decoded records that have the offset and the timestamp of one of `skips`."""
+    if not any(item.batch.header.base_offset <= offset < item.next_offset for offset in skips):
+        return content
+    if isinstance(content, Refused):
+        return [] if skips.get(content.error.record.offset) == content.error.record.timestamp else content
+    records = content if isinstance(content, list) else content.records()
+    kept = [record for record in records if skips.get(record.offset) != record.timestamp]
+    return kept if isinstance(content, list) or not kept else as_batch(kept, content.next_offset)
+
+
 def as_batch(records: Records, next_offset: int) -> RecordBatch[Any, Any]:
     """Return the records as columns. There must be at least one."""
     if isinstance(records, RecordBatch):

@@ -18,6 +18,7 @@ from millpond._core.consumer.member import Subscribed
 from millpond._core.queue_topics import with_priorities
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, UnknownPartition, UnknownTopic
+from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.records.record import TopicPartition
 
@@ -149,4 +150,5 @@ def subscribed(view: ClusterView, subscription: Subscription) -> Subscribed:
         text = "|".join(
             (f"(?{flags}){pattern.pattern}" if flags else pattern.pattern, *map(re.escape, topics))
         )
-    return Subscribed(tuple(sorted(subscription.names(view.topics))), text, max(0, view.version))
+    names = tuple(sorted(subscription.names(view.topics)))
+    return Subscribed(names, text, max(0, view.version), view.feature_level >= GROUP_REPAIRS_LEVEL)

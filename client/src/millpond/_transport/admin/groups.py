@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, TopicView
@@ -14,11 +14,20 @@ from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import Retry, coordinated_by
 from millpond._transport.consumer.membership import GROUPS, GROUPS_TOPIC, coordinator_of
 from millpond.v1 import groups_pb2
-from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.durations import Duration
+from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout
+from millpond.wire.names import check_consumer_group_name
 
 Partition = tuple[bytes, int]
 """A topic's id and a partition's number."""
+PauseGroupRequest: TypeAlias = groups_pb2.PauseGroupRequest
+SkippedRecord: TypeAlias = groups_pb2.SkippedRecord
+SkipRecordRequest: TypeAlias = groups_pb2.SkipRecordRequest
 NO_COORDINATOR: Final = "consumer groups have no coordinator now"
+FOLLOW_SECONDS: Final = 90.0
+"""How long a change waits for the members by default. A group removes one that hangs after about 70."""
+QUIET_SECONDS: Final = 0.2
+"""Members that follow a change within this time are not reported as awaited."""
 
 
 async def ask_coordinator(
@@ -30,18 +39,61 @@ async def ask_coordinator(
     )
 
 
-async def reset_offsets(
+async def send_change(
     connection: Connection,
-    group: str,
-    topics: Sequence[TopicView],
-    offsets: Mapping[Partition, Position],
-    deadline: Deadline,
+    method: str,
+    request: Any,
+    timeout: Duration | None,
+    topics: Sequence[TopicView] = (),
+) -> int:
+    """Have a group's coordinator store a change, and return its epoch. The call is repeated while the
+    coordinator has not yet heard of the topics.
+    """
+    check_consumer_group_name(request.group)
+    retry = Retry(connection, connection.deadline(timeout), topics=topics)
+    changed = await retry.call_routed(partial(_require_coordinator, request.group), GROUPS, method, request)
+    return int(changed.epoch)
+
+
+async def change_group(
+    connection: Connection,
+    method: str,
+    request: Any,
+    timeout: Duration | None,
+    progress: Callable[[list[str]], object] | None,
+    *,
+    topics: Sequence[TopicView] = (),
 ) -> None:
-    """Set a group's offsets. The call is repeated while the coordinator has not yet heard of the topics."""
-    retry = Retry(connection, deadline, topics=topics)
-    await retry.call_routed(
-        partial(_require_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
-    )
+    """Store a change, and wait until the members have given up the partitions that it concerns (rule G12)."""
+    deadline = connection.deadline(FOLLOW_SECONDS if timeout is None else timeout)
+    epoch = await send_change(connection, method, request, timeout, topics)
+    describe = group_request("Describe", request.group)
+    awaited: list[str] = []
+    began = connection.loop.time()
+    while epoch:
+        found = await ask_coordinator(
+            connection, "DescribeGroup", request.group, describe, connection.deadline(None)
+        )
+        members = [_member_name(each) for each in found.members if 0 < each.revoked_epoch <= epoch]
+        waited_s = connection.loop.time() - began
+        if not members:
+            return
+        if deadline.expired(connection.loop.time()):
+            reason = (
+                f"the change is stored, and takes effect once these finish their calls: {', '.join(members)}"
+            )
+            raise OperationTimeout(
+                what=f"changing group {request.group!r}", timeout=deadline.timeout, reason=reason
+            )
+        if progress is not None and members != awaited and waited_s >= QUIET_SECONDS:
+            awaited = members
+            progress(members)
+        await asyncio.sleep(min(max(0.02, waited_s / 10), 0.25))
+
+
+def _member_name(member: groups_pb2.GroupMember) -> str:
+    process = f" (process {member.pid} on {member.host})" if member.pid else ""
+    return f"{member.client_id or member.member_id[:8]} at {member.address}{process}"
 
 
 def _require_coordinator(group: str, view: ClusterView) -> int:

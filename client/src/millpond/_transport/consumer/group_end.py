@@ -109,7 +109,7 @@ class GroupEnd:
             await asyncio.sleep(POLL_SECONDS)
 
     def void(self) -> None:
-        """Reset `is_reached`, because delivered records will not be committed and have to be read again."""
+        """Reset `is_reached`, because records may have to be read again."""
         self._is_reached = False
 
     async def _move_on(self) -> None:
@@ -124,14 +124,18 @@ class GroupEnd:
 
     async def _check_others(self) -> None:
         """Set `is_reached` if the group has finished all partitions that this member does not read."""
-        reading = self._assignment.reading
-        others = [partition for partition in self.stops if partition not in reading]
+        others = [partition for partition in self.stops if not self._is_read_here(partition)]
         done = await self._fully_read_partitions(others) if others else set()
         if not self._record_reader.finished:
             return
-        if all(partition in reading or partition in done for partition in self.stops):
+        if all(self._is_read_here(partition) or partition in done for partition in self.stops):
             self._is_reached = True
             self._changed()
+
+    def _is_read_here(self, partition: Partition) -> bool:
+        """A revoked partition is no longer fetched, so its end was not reached here."""
+        cursor = self._assignment.reading.get(partition)
+        return cursor is not None and self._fetcher.cursors.get(cursor.key) is cursor
 
     async def _fully_read_partitions(self, partitions: list[Partition]) -> set[Partition]:
         """Return those of the partitions in which the group has no record left before the stop.

@@ -284,6 +284,11 @@ class Membership:
                 message.confirm.partitions.extend(_encode_partitions(partitions))
             case core.FetchOffsets(partitions=partitions):
                 message.fetch_offsets.partitions.extend(_encode_partitions(partitions))
+            case core.ReportFailure(epoch, (topic_id, partition), offset, error_type, text):
+                failure = groups_pb2.RecordFailure(
+                    topic_id=topic_id, partition=partition, offset=offset, error_type=error_type, message=text
+                )
+                message.failure.CopyFrom(groups_pb2.ReportFailure(epoch=epoch, failure=failure))
             case core.Leave():
                 message.leave.SetInParent()
         return message
@@ -302,6 +307,7 @@ class Membership:
             session_ms=self._session_ms,
             host=host,
             pid=pid,
+            follows_skips=join.to.follows_skips,
         )
 
 
@@ -356,7 +362,8 @@ def _decode_answer(response: groups_pb2.MemberResponse) -> core.Answer:
         case "commit":
             return core.Fenced(_decode_partitions(response.commit.fenced), response.commit.is_renewed)
         case "offsets":
-            return positions_of(response.offsets.offsets)
+            found = response.offsets
+            return core.Offsets(positions_of(found.offsets), skips_of(found.skips), found.reset_id)
     return None
 
 
@@ -370,3 +377,11 @@ def positions_of(offsets: Iterable[groups_pb2.GroupOffset]) -> dict[Partition, P
         )
         for offset in offsets
     }
+
+
+def skips_of(records: Iterable[groups_pb2.SkippedRecord]) -> dict[Partition, dict[int, int]]:
+    """Return the timestamps of a group's skipped records, by partition and offset."""
+    skips: dict[Partition, dict[int, int]] = {}
+    for record in records:
+        skips.setdefault((record.topic_id, record.partition), {})[record.offset] = record.timestamp
+    return skips

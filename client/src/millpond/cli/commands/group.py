@@ -224,8 +224,6 @@ def _print_reset_notes(reset: _Reset, to: object, related: list[str]) -> None:
     for name in related:
         if name in reset.topics and not any(key.topic == name for key in reset.new):
             say(f"millpond: not reset: {name}, which the group also reads")
-    if reset.members:
-        say(f"millpond: stop the group's {counted(reset.members, 'active member')} before the reset")
 
 
 @command.command("delete")

@@ -62,8 +62,8 @@ class UnsupportedFormat(MillpondError, code=ErrorCode.UNSUPPORTED_FORMAT, status
 class DeserializationError(MillpondError, code=ErrorCode.DESERIALIZATION, status="INVALID_ARGUMENT"):
     """A deserializer failed.
 
-    `record` contains the raw bytes. The consumer's position is already past the record, so you can continue
-    reading.
+    `record` contains the raw bytes. A consumer with a group stays before the record, and raises again until
+    `on_bad_record`, `seek` or `millpond group skip` passes it. Any other consumer continues after it.
     """
 
     record: Any

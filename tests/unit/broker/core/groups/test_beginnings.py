@@ -21,7 +21,7 @@ def test_only_added_partitions_begin_at_0_also_without_members():
     host = begun_in_the_first_of_two()
     assert host.from_snapshot().state.groups["g"].counted == {"t-id": 2}
     host.ask(Rebalance("g", topics(2, t=4)))
-    assert host.ask(FetchPositions("g", ALL)) == {
+    assert host.ask(FetchPositions("g", ALL)).positions == {
         ALL[0]: Position(7),
         ALL[2]: Position(0),
         ALL[3]: Position(0),

@@ -301,11 +301,11 @@ def test_a_commit_stores_the_offset_its_leader_epoch_and_a_note():
     """Rule G6."""
     host, _ = stable("a")
     assert commit(host, "a", host.groups["g"].epoch, 1) == ()
-    found = host.ask(FetchPositions("g", [("t-id", 0), ("t-id", 1), ("other", 1)]))
+    found = host.ask(FetchPositions("g", [("t-id", 0), ("t-id", 1), ("other", 1)])).positions
     assert found == {("t-id", 1): Position(7, 3, "note")}
     gc.collect(0)
     assert not gc.is_tracked(host.groups["g"].positions["t-id"][1]), "many would make collections long"
-    assert host.ask(FetchPositions("unknown", [("t-id", 1)])) == {}
+    assert host.ask(FetchPositions("unknown", [("t-id", 1)])).positions == {}
 
 
 def test_a_commit_is_refused_for_partitions_that_the_member_does_not_hold():
@@ -392,7 +392,7 @@ def test_positions_that_an_administrator_set_are_as_new_as_the_metadata_they_wer
     host.ask(Leave("g", ["a"]))
     host.ask(ResetPositions("g", {("new-id", 0): Position(3)}, topics(8, t=4, new=1)))
     assert host.ask(Rebalance("g", topics(7, t=4))) is False
-    assert host.ask(FetchPositions("g", [("new-id", 0)])) == {("new-id", 0): Position(3)}
+    assert host.ask(FetchPositions("g", [("new-id", 0)])).positions == {("new-id", 0): Position(3)}
     with pytest.raises(BrokerNotReady):
         host.ask(ResetPositions("g", {("t-id", 0): Position(3)}, topics(7, t=4)))
 

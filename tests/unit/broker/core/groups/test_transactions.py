@@ -33,13 +33,13 @@ def host() -> Host:
 
 
 def position(host: Host) -> Position:
-    return host.ask(FetchPositions("g", (PARTITION,)))[PARTITION]
+    return host.ask(FetchPositions("g", (PARTITION,))).positions[PARTITION]
 
 
 def test_nobody_goes_on_before_it_is_decided(host: Host) -> None:
     with pytest.raises(OperationTimeout):
         position(host)
-    assert host.ask(FetchPositions("g", (("t-id", 0),))) == {}
+    assert host.ask(FetchPositions("g", (("t-id", 0),))).positions == {}
 
 
 @pytest.mark.parametrize(("is_committed", "offset"), [(True, 9), (False, 5)])
@@ -53,7 +53,7 @@ def test_what_the_member_does_not_hold_is_refused_whole(host: Host) -> None:
     epoch = host.groups["g"].epoch
     positions = {("t-id", 0): Position(1, 1), ("gone", 0): Position(1, 1)}
     assert host.ask(Stage("g", "a", epoch, positions, FIRST)) == (("gone", 0),)
-    assert host.ask(FetchPositions("g", (("t-id", 0),))) == {}, "nothing was staged"
+    assert host.ask(FetchPositions("g", (("t-id", 0),))).positions == {}, "nothing was staged"
     with pytest.raises(UnknownMember):
         host.ask(Stage("g", "b", epoch, positions, FIRST))
 

@@ -141,6 +141,8 @@ class Coordinated:
                 return ask(r.Confirm("g", member.id, epoch, _there(partitions)))
             case core.FetchOffsets(partitions=partitions):
                 found = ask(r.FetchPositions("g", _there(partitions)))
-                return {(key[0].encode(), key[1]): at.next_offset for key, at in found.items()}
+                return core.Offsets(
+                    {(key[0].encode(), key[1]): at.next_offset for key, at in found.positions.items()}
+                )
             case core.Leave():
                 return ask(r.Leave("g", [member.id]))

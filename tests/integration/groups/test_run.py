@@ -1,0 +1,105 @@
+"""`consumer.run` in real threads and processes. `tests/property/test_group_repairs.py` has its rules."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+RECORDS = 50
+
+
+@pytest.fixture
+def trips(sync_client, millpond_topic):
+    sync_client.admin.create_topic(millpond_topic, partitions=1)
+    with sync_client.producer() as producer:
+        producer.send_many(millpond_topic, [b"%d" % number for number in range(RECORDS)])
+    return millpond_topic
+
+
+def committed(client, group):
+    return client.admin.describe_group(group).offsets[0].committed
+
+
+@pytest.mark.everyday
+@pytest.mark.parametrize("batch", [None, 20])
+def test_a_running_sink_is_repaired(sync_client, trips, batch):
+    stored = []
+
+    def store(given):
+        values = [record.value for record in (given if batch else [given])]
+        stored.extend([1 // (value - 7) * 0 + value for value in values])
+
+    with sync_client.consumer(trips, group=trips, value_deserializer=int, stop="end") as consumer:
+        thread = threading.Thread(target=consumer.run, args=[store], kwargs={"batch": batch, "retries": [0]})
+        thread.start()
+        failure = block_until(lambda: sync_client.admin.describe_group(trips).offsets[0].failure)
+        assert (failure.offset, failure.error_type) == (7, "ZeroDivisionError")
+        sync_client.admin.skip_record(trips, trips, partition=0, offset=7)
+        thread.join(WAIT_SECONDS)
+        assert committed(sync_client, trips) == RECORDS
+    assert stored == [*range(7), *range(8, RECORDS)]
+
+
+async def test_asyncio_runs_a_plain_handler_in_one_other_thread_and_awaits_it_when_cancelled(client, trips):
+    threads, loop = [], asyncio.get_running_loop()
+
+    def store(record):
+        threads.append(threading.get_ident())
+        if record.offset == 9:
+            loop.call_soon_threadsafe(running.cancel)
+            block_until(running.cancelling)
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()
+
+    async with client.consumer(trips, group=trips) as consumer:
+        running = asyncio.create_task(consumer.run(store))
+        await asyncio.wait([running])
+    assert running.cancelled()
+    assert (await client.admin.describe_group(trips)).offsets[0].committed == len(threads) == 10
+    assert len(set(threads) - {threading.get_ident()}) == 1
+
+
+PROGRAM = """
+import asyncio, os, signal, sys, time, millpond, millpond.sync
+how, topic, last = sys.argv[1], sys.argv[2], int(sys.argv[3])
+
+def store(record):
+    if record.offset == last:
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(0.5)
+
+async def astore(record):
+    if record.offset == last:
+        os.kill(os.getpid(), signal.SIGTERM)
+        await asyncio.sleep(0.5)
+
+async def main():
+    async with millpond.connect() as client, client.consumer(topic, group=topic) as consumer:
+        await consumer.run(astore if how == "async" else store)
+
+if how == "sync":
+    with millpond.sync.connect() as client, client.consumer(topic, group=topic) as consumer:
+        consumer.run(store)
+else:
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("how", ["sync", "async", "thread"])
+@pytest.mark.parametrize("last", [9, RECORDS], ids=["in a call", "idle"])
+def test_sigterm_ends_a_run_after_its_call(millpond_cluster, sync_client, trips, how, last):
+    environment = {**os.environ, "MILLPOND_BOOTSTRAP": millpond_cluster.bootstrap}
+    with subprocess.Popen([sys.executable, "-c", PROGRAM, how, trips, str(last)], env=environment) as process:
+        if last == RECORDS:
+            block_until(lambda: any(each.group == trips for each in sync_client.admin.list_groups()))
+            block_until(
+                lambda: [it.committed for it in sync_client.admin.describe_group(trips).offsets] == [last]
+            )
+            process.send_signal(signal.SIGTERM)
+        assert process.wait(WAIT_SECONDS) == 0
+    assert committed(sync_client, trips) == min(last + 1, RECORDS)
