@@ -318,6 +318,46 @@ def test_each_branch_and_each_step_has_its_own_place(app, millpond_tasks, mail, 
     assert sorted(mailed) == [1, 2, 11, 12]
 
 
+@pytest.mark.parametrize("texts", ["abbbbb", "aabbbb", "abcbab"])
+def test_a_deploy_may_reword_a_send_that_a_loop_repeats(app, mail, mailed, texts):
+    """Each pass runs another release, which has one text for all rounds."""
+    releases, seen = iter(texts), set()
+
+    @app.task
+    def remind() -> None:
+        text = next(releases)
+        for day in range(5):
+            seen.add((day, mail.enqueue(text).id))
+            current().sleep(f"day {day}", 60)
+
+    remind.enqueue().result()
+    assert ("".join(mailed), len(seen)) == (texts[:5], 5)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "end"), [("a", "ba", "release"), ("ab", "bc", "release"), ("ab", "ba", "done")]
+)
+def test_a_send_that_has_moved_past_a_step_is_not_doubled(
+    app, millpond_tasks, mail, mailed, *, before, after, end
+):
+    releases = [before]
+
+    @app.task(retries=[1])
+    def order() -> None:
+        texts = releases.pop() if releases else after
+        mail.enqueue(texts[0])
+        current().sleep("nap", 0)
+        for text in texts[1:]:
+            mail.enqueue(text)
+        if texts is before:
+            raise OSError
+
+    job = order.enqueue()
+    pass_weeks(millpond_tasks, 1)
+    info = job.info()
+    assert (info.waits_for or info.state, "".join(mailed)) == (end, before)
+
+
 def test_a_send_keeps_its_place_if_a_deploy_removes_the_step_before_it(app, millpond_tasks, mail, mailed):
     millpond_tasks.replay = False  # the body differs by its pass
     passes = count()

@@ -36,7 +36,7 @@ def match_by_place(stepper: Stepper, place: Place, note: Note, thread: Branch | 
         if (earlier := sends.claim_by_place(note, former)) is not note:
             return earlier
     if sends.contradicts_match(place, note):
-        _stop(stepper, note, "an earlier pass has sent just one here, and these may come in another order")
+        _stop(stepper, note, "an earlier pass may have made these sends in another order")
     return note
 
 

@@ -82,6 +82,8 @@ class Note(Struct, omit_defaults=True):
     """The `lineage` of its branch."""
     members: int = 0
     """As in `Content`. Feature level 28 does not store it."""
+    follows_equal: bool = False
+    """Whether its pass had matched an equal send by its place. That one must not take this note later."""
 
     @property
     def place(self) -> Place:
@@ -158,8 +160,12 @@ class Sends:
         self._stored_at = defaultdict[Place, list[Note]](list)
         self._taken_places: set[Place] = set()
         """The places at which this pass has taken a send with other arguments for the stored one."""
-        self._replaced: set[tuple[str, int, str]] = set()
-        """The target, the position and the digest of each such stored send."""
+        self._replaced: set[str] = set()
+        """The digests of those stored sends."""
+        self._replacing: set[str] = set()
+        """The digests that they have in this pass."""
+        self._passed_over: dict[Place, Note] = {}
+        """For a place whose note a send from elsewhere has matched: the only note at that send's place."""
         self._at_pause: list[Callable[[], None]] = []
         self._indexes: dict[str, int] = {}
         """For each name of entries: the index of the next one."""
@@ -206,11 +212,15 @@ class Sends:
                 return note
             digests = content.digests()
             for digest in digests:
-                if equal := self._unclaimed.get(digest):
+                equal = self._unclaimed.get(digest)
+                if equal and not (equal[0].follows_equal and equal[0].position > position):
                     earlier = equal.popleft()
                     self._unclaimed_at[earlier.target, earlier.position].pop(earlier.id, None)
+                    if earlier.place != note.place and (own := self.sole_unmatched(note, [])):
+                        self._passed_over[earlier.place] = own
                     return earlier
         note.digest = digests[0]
+        note.follows_equal = note.digest in self._replacing
         return note
 
     def sole_unmatched(self, note: Note, former_positions: list[int]) -> Note | None:
@@ -234,17 +244,21 @@ class Sends:
             self._unclaimed[earlier.digest].remove(earlier)
             del self._unclaimed_at[earlier.target, earlier.position][earlier.id]
             self._taken_places.add(note.place)
-            self._replaced.add((note.target, note.position, earlier.digest))
+            self._replaced.add(earlier.digest)
+            self._replacing.add(note.digest)
             if earlier.answer is None:  # it is sent again
                 earlier.digest = _VARIES
             return earlier
 
     def contradicts_match(self, place: Place, note: Note) -> bool:
-        """Whether a send shows that `claim_by_place` may have been wrong: it follows at the same place, or
-        another branch has the arguments of the stored send.
+        """Whether a send shows that an earlier match may have been wrong. Either it follows a match by place
+        at the same place, or it is new and has the arguments of that stored send, or it is new because a send
+        whose own note stays unmatched has taken the one at this place.
         """
-        has_stored_arguments = (place.target, place.position, note.digest) in self._replaced
-        return place in self._taken_places or (has_stored_arguments and self.is_new(note))
+        left = self._passed_over.get(place)
+        is_displaced = left is not None and left.id in self._unclaimed_at[left.target, left.position]
+        may_be_repeat = is_displaced or note.digest in self._replaced
+        return place in self._taken_places or (may_be_repeat and self.is_new(note))
 
     def keep_prepared(self, note: Note) -> None:
         """Give a prepared job the same ID in later passes, whenever it is sent."""
