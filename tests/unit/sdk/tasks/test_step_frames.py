@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from millpond.tasks import App, InvalidArguments, JobFailed, current
-from millpond.tasks._values import classes
+from millpond.tasks._values import classes, frames
 
 pd = pytest.importorskip("pandas")
 
@@ -193,3 +193,12 @@ def test_a_task_returns_a_frame_and_the_jobs_that_it_has_enqueued(app):
     with pytest.raises(JobFailed) as failure:
         misdeclared.enqueue().result()
     assert failure.value.type == "InvalidRecord"
+
+
+def test_arrow_columns_that_feature_level_28_can_read_are_stored_as_cells():
+    arrow = pytest.importorskip("pyarrow")
+    times = [arrow.timestamp("us"), arrow.timestamp("ns", "UTC"), arrow.duration("us"), arrow.date32()]
+    columns = {str(kind): arrow.array([1000, None], kind) for kind in times}
+    columns["text"] = arrow.array(["a", None], arrow.large_string())
+    parts = frames.frame_parts(arrow.table(columns).to_pandas(types_mapper=pd.ArrowDtype))
+    assert [set(column) for column in parts["data"]] == [{"dtype", "cells"}] * len(columns)

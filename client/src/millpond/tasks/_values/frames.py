@@ -12,6 +12,8 @@ from typing import Any, Final
 
 FRAME: Final = "pandas"
 """The `Shape.type` of a data frame or a series."""
+_ARROW_CELLS: Final = ("time", "date", "duration", "large_string", "binary[", "large_binary", "null")
+"""How the names begin of the Arrow types, besides numbers, that pandas can build from a name and cells."""
 
 
 def is_frame(kind: type) -> bool:
@@ -91,9 +93,7 @@ def _column_parts(column: Any) -> dict[str, Any]:
             "right": _column_parts(array.right),
             "closed": array.closed,
         }
-    if (
-        isinstance(dtype, pandas.ArrowDtype) and dtype.kind not in "biuf"
-    ):  # pandas cannot parse all their names
+    if isinstance(dtype, pandas.ArrowDtype) and _needs_arrow_stream(array):
         return {"arrow": _arrow_stream(array)}
     if hasattr(array, "asi8"):  # times, as numbers of their unit
         return {"dtype": str(dtype), "ticks": array.asi8.tolist()}
@@ -101,6 +101,17 @@ def _column_parts(column: Any) -> dict[str, Any]:
     if dtype.name != "object":  # only there do None and NaN differ
         cells = [None if is_missing else it for it, is_missing in zip(cells, array.isna(), strict=True)]
     return {"dtype": str(dtype), "cells": cells}
+
+
+def _needs_arrow_stream(array: Any) -> bool:
+    """Whether the name of a column's dtype or its cells would lose something. Any other column is stored as
+    cells, which clients in other languages and workers of feature level 28 can read.
+    """
+    if array.dtype.kind not in "biuf" and not array.dtype.name.startswith(_ARROW_CELLS):
+        return True
+    cells = array.__arrow_array__()
+    nanoseconds = cells.cast("int64").to_pylist() if getattr(cells.type, "unit", "") == "ns" else ()
+    return any(it and it % 1000 for it in nanoseconds)
 
 
 def _arrow_stream(array: Any) -> str:
