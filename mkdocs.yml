@@ -96,6 +96,8 @@ nav:
           - streams/consuming.md
           - streams/data-frames.md
           - streams/groups.md
+          - streams/repairing-groups.md
+          - streams/reprocessing.md
           - streams/replaying.md
           - streams/tuning.md
           - streams/transactions.md
