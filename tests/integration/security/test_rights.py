@@ -195,6 +195,33 @@ async def test_cluster_events_show_only_the_topics_that_the_caller_may_see(clust
     assert await seen(shop, "payroll") == await seen(await cluster.client("stranger")) == []
 
 
+async def test_a_group_action_names_its_principal_to_those_who_may_see_the_group(cluster: Secured) -> None:
+    admin = cluster.admin.admin
+    await admin.add_members("tenant:acme", "shop")
+    await admin.add_rule("tenant:acme", "administer", "group:*")
+    await admin.create_topic("acme.orders", partitions=1)
+    async with cluster.admin.consumer("acme.orders", group="acme.billing"):
+        pass
+    shop = await cluster.client("shop")
+    await shop.admin.pause_group("billing")
+    await admin.reset_offsets("acme.billing", "acme.orders", to="end")
+
+    async def seen(client: millpond.Client) -> list[tuple]:
+        return [
+            (it.kind, it.action.group, it.action.topic) for it in await client.admin.events() if it.action
+        ]
+
+    async def has_both() -> bool:
+        return len(await seen(cluster.admin)) == 2
+
+    await until(has_both)
+    assert await seen(shop) == [("group_paused", "billing", "")]
+    assert [it.action.principal for it in await shop.admin.events() if it.action] == ["shop"]
+    await admin.add_rule("tenant:acme", "read", "topic:*")
+    assert (await seen(shop))[1:] == [("group_reset", "billing", "orders")]
+    assert await seen(await cluster.client("stranger")) == []
+
+
 async def test_only_callers_who_may_view_the_cluster_see_its_clients(cluster: Secured) -> None:
     stranger = await cluster.client("stranger")
 

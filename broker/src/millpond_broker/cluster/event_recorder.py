@@ -83,7 +83,7 @@ class EventRecorder:
         for each in events:
             if each.decided_here:
                 # A broker without peers has no failovers, only restarts.
-                is_routine = self._metadata.streams is None and each.erased is None
+                is_routine = self._metadata.streams is None and not (each.erased or each.action)
                 _log_event(each, logging.DEBUG if is_routine else logging.INFO)
 
     def _is_first_live(self, change: Change) -> bool:
@@ -131,7 +131,13 @@ def _log_event(each: Event, level: int) -> None:
             topics = Counter(change.topic for change in partitions)
             summary = {"partitions": len(partitions), "topics": dict(islice(topics.items(), TOPICS_MAX))}
         message = describe(
-            kind, reason, broker, partitions, len(partitions), addresses=each.addresses, erased=each.erased
+            kind,
+            reason,
+            broker,
+            partitions,
+            len(partitions),
+            addresses=each.addresses,
+            subject=each.erased or each.action,
         )
         event(_log, level, kind, message=message, **fields, **summary)
     level = logging.DEBUG if is_summarized else level

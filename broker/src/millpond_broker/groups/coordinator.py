@@ -51,6 +51,7 @@ from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.image import ClusterRole, MetadataImage
 from millpond_broker.core.transactions.requests import Inquiry
+from millpond_broker.groups.actions import Action, ActionEvents, repairs_of
 from millpond_broker.groups.failure_messages import FailureMessages
 from millpond_broker.groups.lag import LagMonitor
 from millpond_broker.groups.member_stream import MemberStream
@@ -438,6 +439,7 @@ class Groups:
             )
 
         self._coordinators = Coordinators(GROUPS, partitions, metadata, start, broker_id)
+        self._action_events = ActionEvents(metadata)
         self.lag: Final = LagMonitor(
             self._coordinators.serving,
             self.topics,
@@ -454,6 +456,7 @@ class Groups:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators")
             tasks.create_task(self.lag.run(), name="lag")
+            tasks.create_task(self._action_events.run(), name="group-events")
 
     def stream(self) -> MemberStream:
         """Return a new stream for a member."""
@@ -467,6 +470,26 @@ class Groups:
         if not self._coordinators.exists:
             raise UnknownGroup(group=group)
         return await self._coordinators.of(group).ask(request)
+
+    async def act(self, action: Action, principal: str) -> Any:
+        """Like `ask`, for an operator's action. If that changes the group, it leaves a cluster event."""
+        if not self._coordinators.exists:
+            raise UnknownGroup(group=action.group)
+        coordinator = self._coordinators.of(action.group)
+        before = repairs_of(coordinator.groups.get(action.group))
+        reply = Reply()
+        coordinator.serve(reply, action)
+        # The event does not wait for the commit: after a timeout or a failover, the change may hold, and the
+        # repeated request then finds nothing to change.
+        if before != repairs_of(coordinator.groups.get(action.group)):
+            self._action_events.add(action, principal)
+        return await reply.wait()
+
+    def failing_topics(self, group: str) -> list[str]:
+        """Return the topic of each partition that has a failure, if this broker coordinates the group."""
+        by_id = self.topics().by_id
+        found = (it.groups[group] for it in self._coordinators.serving() if group in it.groups)
+        return [by_id[topic_id][0] for it in found for topic_id, _ in it.failures if topic_id in by_id]
 
     def failure_message(self, group: str, partition: tuple[str, int]) -> str:
         """Return the message of a partition's failure, or an empty string. Raises as `ask`."""

@@ -12,6 +12,7 @@ from typing import Final
 
 MESSAGES: Final[Mapping[str, str]] = {
     # The process
+    "event_not_recorded": "A consumer group was changed, but `cluster events` may not list the change.",
     "failed": "The broker is exiting because of an unexpected error.",
     "few_connections": "The open file limit restricts how many clients can connect; raise it with ulimit -n.",
     "not_protected": "A port that other machines can reach lacks authentication or encryption.",

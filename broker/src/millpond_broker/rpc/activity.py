@@ -147,6 +147,7 @@ class ActivityService:
                     group=group,
                     topics=sorted({topic for topic, _ in lags}),
                     stuck=stuck,
+                    stuck_partitions=sum(map(sees_topic, self._broker.groups().failing_topics(group))),
                     incomplete=group in incomplete,
                     lag_records=sum(lag.records for _, lag in lags),
                     lag_ms=round(1000 * max((lag.seconds(now_ms) for _, lag in lags), default=0)),

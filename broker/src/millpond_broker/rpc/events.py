@@ -1,4 +1,4 @@
-"""The gRPC handler of EventService: this broker's cluster events, for the topics that the caller may see."""
+"""The gRPC handler of EventService: this broker's cluster events, as far as the caller may see them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ import grpc
 from millpond.v1 import events_pb2 as pb
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import unary
-from millpond_broker.rpc.gate import sees_topic
+from millpond_broker.rpc.gate import sees_group, sees_topic
 
 LISTED_MAX: Final = 10_000
 """How many partitions one response lists in all. Older events then have only their count."""
+GROUP_CHARACTERS_MAX: Final = 500
+"""How much of a group's name an event shows, so that a full buffer fits into one response."""
 
 
 class EventService:
@@ -40,11 +42,17 @@ class EventService:
             shown = [change for change in event.partitions if is_shown(change.topic)]
             if (event.partitions and not shown) or (event.erased and not is_shown(event.erased.topic)):
                 continue
+            if action := event.action:
+                has_shown_topic = is_shown(action.topic) if action.topic else not request.topic
+                if not (has_shown_topic and sees_group(action.group)):
+                    continue
             listed = shown[: min(request.partitions_max, room)]
             room -= len(listed)
             partitions = [pb.PartitionChange(**change._asdict()) for change in listed]
             fields: dict[str, Any] = event._asdict() | {"partitions": partitions}
             fields["erased"] = event.erased and pb.Erased(**event.erased._asdict())
+            if action:
+                fields["action"] = action._asdict() | {"group": action.group[:GROUP_CHARACTERS_MAX]}
             found.append(pb.ClusterEvent(**fields, partition_count=len(shown)))
         covered = [pb.IndexRange(after=a, through=b) for a, b in buffer.covered_after(after_index)]
         return pb.ListEventsResponse(events=reversed(found), covered=covered)

@@ -158,12 +158,12 @@ class GroupService:
             await groups.name(r.ClaimName(request.group))
         positions = _positions(request.offsets)
         reset = r.ResetPositions(request.group, positions, groups.topics(), beginnings, request.reset_id)
-        return pb.GroupChanged(epoch=await groups.ask(request.group, reset))
+        return pb.GroupChanged(epoch=await groups.act(reset, _principal()))
 
     async def _pause(self, request: pb.PauseGroupRequest) -> pb.GroupChanged:
         self._check_level("a group can be paused")
         pause = r.Pause(request.group, request.pause)
-        return pb.GroupChanged(epoch=await self._broker.groups().ask(request.group, pause))
+        return pb.GroupChanged(epoch=await self._broker.groups().act(pause, _principal()))
 
     async def _skip(self, request: pb.SkipRecordRequest) -> pb.GroupChanged:
         self._check_level("a record can be skipped")
@@ -173,7 +173,7 @@ class GroupService:
         skip = r.Skip(
             request.group, partition, record.offset, timestamp, groups.topics(), request.is_restored
         )
-        return pb.GroupChanged(epoch=await groups.ask(request.group, skip))
+        return pb.GroupChanged(epoch=await groups.act(skip, _principal()))
 
     def _check_level(self, feature: str) -> None:
         if self._broker.metadata().feature_level < GROUP_REPAIRS_LEVEL:
@@ -189,6 +189,11 @@ class GroupService:
         with suppress(UnknownGroup):
             await groups.ask(request.group, r.DeleteGroup(request.group))
         return pb.DeleteGroupResponse()
+
+
+def _principal() -> str:
+    call_gate = gate()
+    return "" if call_gate is None else call_gate.caller.name
 
 
 def _require_administrator() -> None:

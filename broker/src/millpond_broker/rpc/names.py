@@ -48,6 +48,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "FindSchemaRequest": ("subject",),
         "FinishTransactionRequest": ("transactional_id",),
         "GetSchemaVersionRequest": ("subject",),
+        "GroupAction": ("group", "topic"),
         "GroupFigures": ("group", "topics"),
         "GroupListing": ("group",),
         "GroupMember": ("topics",),

@@ -151,7 +151,7 @@ class GroupFigures:
 
     group: str
     state: str
-    """`"empty"`, `"rebalancing"` or `"stable"`."""
+    """`"paused"`, `"empty"`, `"rebalancing"` or `"stable"`."""
     members: int
     stuck: int
     """The number of live members that have committed nothing for a minute while their lag grows."""
@@ -164,6 +164,8 @@ class GroupFigures:
     """False if the lag omits partitions whose leaders did not respond."""
     is_estimate: bool = False
     """Whether `lag_records` may include records that a compaction or an erasure has removed."""
+    stuck_partitions: int = 0
+    """The number of partitions that wait at a record on which a member has failed."""
 
     @property
     def is_behind(self) -> bool:
@@ -529,6 +531,7 @@ def _group_figures(group: GroupListing, measured: Any, known: Mapping[str, Topic
         state=group.state,
         members=group.members,
         stuck=0 if measured is None else measured.stuck,
+        stuck_partitions=0 if measured is None else measured.stuck_partitions,
         topics=topics,
         is_estimate=any(known[name].has_gaps for name in topics if name in known),
         lag_records=None if measured is None else measured.lag_records,

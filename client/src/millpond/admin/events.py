@@ -36,7 +36,7 @@ class EventAdmin:
 
         Each broker keeps up to 1,000 events in memory, and this call merges them. If no reachable broker has
         the events of some period, for example after all brokers have restarted, an event of the kind `"gap"`
-        marks that period. The result includes only topics that the caller has permission to see.
+        marks that period. The result includes only topics and groups that the caller may see.
 
         Args:
             topic: Include only this topic's partitions. None means all topics. Events about brokers are

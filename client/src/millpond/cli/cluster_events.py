@@ -35,7 +35,7 @@ PARTITIONS_MAX: Final = 10_000
 @click.option("--partitions", "lists_all", is_flag=True, help="List every partition of each event.")
 @common
 def events(common: CommonOptions, topic: str | None, limit: int, *, follow: bool, lists_all: bool) -> None:
-    """List failovers, leader elections, ISR changes and moves.
+    """List failovers, leader elections, ISR changes, moves, and repairs of consumer groups.
 
     Brokers keep their latest 1,000 events in memory. A `gap` line marks events that no reachable broker has,
     such as those from before all brokers restarted. Times are local.
@@ -67,9 +67,7 @@ def events(common: CommonOptions, topic: str | None, limit: int, *, follow: bool
 def _lines(event: ClusterEvent, *, lists_all: bool) -> list[str]:
     time = "-" if event.time is None else f"{event.time.astimezone():%Y-%m-%d %H:%M:%S.%f}"[:-3]
     head = f"{time:<23}  {event.kind:<18}  "
-    if not lists_all:
+    if not (lists_all and event.partitions):
         return [head + event.message]
-    summary = describe(
-        event.kind, event.reason, event.broker, (), event.partition_count, addresses=event.addresses
-    )
+    summary = describe(event.kind, event.reason, event.broker, (), event.partition_count)
     return [head + summary, *(f"    {describe_change(event.kind, each)}" for each in event.partitions)]

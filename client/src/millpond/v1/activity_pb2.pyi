@@ -176,20 +176,22 @@ class LimitedKey(_message.Message):
     def __init__(self, waiting: _Optional[int] = ..., taken: _Optional[int] = ..., slots: _Optional[int] = ..., at_once: _Optional[int] = ...) -> None: ...
 
 class GroupFigures(_message.Message):
-    __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms", "incomplete")
+    __slots__ = ("group", "topics", "stuck", "lag_records", "lag_ms", "incomplete", "stuck_partitions")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
     LAG_RECORDS_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    STUCK_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topics: _containers.RepeatedScalarFieldContainer[str]
     stuck: int
     lag_records: int
     lag_ms: int
     incomplete: bool
-    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., stuck: _Optional[int] = ..., lag_records: _Optional[int] = ..., lag_ms: _Optional[int] = ..., incomplete: bool = ...) -> None: ...
+    stuck_partitions: int
+    def __init__(self, group: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., stuck: _Optional[int] = ..., lag_records: _Optional[int] = ..., lag_ms: _Optional[int] = ..., incomplete: bool = ..., stuck_partitions: _Optional[int] = ...) -> None: ...
 
 class ReadHistoryRequest(_message.Message):
     __slots__ = ("topic", "group")

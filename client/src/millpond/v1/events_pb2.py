@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/events.proto\x12\x0bmillpond.v1\"^\n\x11ListEventsRequest\x12\x13\n\x0b\x61\x66ter_index\x18\x01 \x01(\x04\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x16\n\x0epartitions_max\x18\x03 \x01(\r\x12\r\n\x05topic\x18\x04 \x01(\t\"i\n\x12ListEventsResponse\x12)\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x19.millpond.v1.ClusterEvent\x12(\n\x07\x63overed\x18\x02 \x03(\x0b\x32\x17.millpond.v1.IndexRange\",\n\nIndexRange\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0f\n\x07through\x18\x02 \x01(\x04\"\xf5\x01\n\x0c\x43lusterEvent\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0e\n\x06\x62roker\x18\x05 \x01(\r\x12\x30\n\npartitions\x18\x06 \x03(\x0b\x32\x1c.millpond.v1.PartitionChange\x12\x17\n\x0fpartition_count\x18\x07 \x01(\r\x12\x14\n\x0c\x64\x65\x63ided_here\x18\x08 \x01(\x08\x12\x11\n\taddresses\x18\t \x03(\t\x12#\n\x06\x65rased\x18\n \x01(\x0b\x32\x13.millpond.v1.Erased\"I\n\x06\x45rased\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12\x0c\n\x04keys\x18\x03 \x01(\r\x12\x0f\n\x07records\x18\x04 \x01(\x04\"\xa9\x01\n\x0fPartitionChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x12\n\nold_leader\x18\x03 \x01(\r\x12\x12\n\nnew_leader\x18\x04 \x01(\r\x12\x0f\n\x07old_isr\x18\x05 \x03(\r\x12\x0f\n\x07new_isr\x18\x06 \x03(\r\x12\x14\n\x0cold_replicas\x18\x07 \x03(\r\x12\x14\n\x0cnew_replicas\x18\x08 \x03(\r2]\n\x0c\x45ventService\x12M\n\nListEvents\x12\x1e.millpond.v1.ListEventsRequest\x1a\x1f.millpond.v1.ListEventsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/events.proto\x12\x0bmillpond.v1\"^\n\x11ListEventsRequest\x12\x13\n\x0b\x61\x66ter_index\x18\x01 \x01(\x04\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x16\n\x0epartitions_max\x18\x03 \x01(\r\x12\r\n\x05topic\x18\x04 \x01(\t\"i\n\x12ListEventsResponse\x12)\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x19.millpond.v1.ClusterEvent\x12(\n\x07\x63overed\x18\x02 \x03(\x0b\x32\x17.millpond.v1.IndexRange\",\n\nIndexRange\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0f\n\x07through\x18\x02 \x01(\x04\"\x9f\x02\n\x0c\x43lusterEvent\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x0e\n\x06\x62roker\x18\x05 \x01(\r\x12\x30\n\npartitions\x18\x06 \x03(\x0b\x32\x1c.millpond.v1.PartitionChange\x12\x17\n\x0fpartition_count\x18\x07 \x01(\r\x12\x14\n\x0c\x64\x65\x63ided_here\x18\x08 \x01(\x08\x12\x11\n\taddresses\x18\t \x03(\t\x12#\n\x06\x65rased\x18\n \x01(\x0b\x32\x13.millpond.v1.Erased\x12(\n\x06\x61\x63tion\x18\x0b \x01(\x0b\x32\x18.millpond.v1.GroupAction\"\x84\x01\n\x0bGroupAction\x12\r\n\x05group\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12\r\n\x05topic\x18\x03 \x01(\t\x12\x16\n\tpartition\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x06offset\x18\x05 \x01(\x03H\x01\x88\x01\x01\x42\x0c\n\n_partitionB\t\n\x07_offset\"I\n\x06\x45rased\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12\x0c\n\x04keys\x18\x03 \x01(\r\x12\x0f\n\x07records\x18\x04 \x01(\x04\"\xa9\x01\n\x0fPartitionChange\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x12\n\nold_leader\x18\x03 \x01(\r\x12\x12\n\nnew_leader\x18\x04 \x01(\r\x12\x0f\n\x07old_isr\x18\x05 \x03(\r\x12\x0f\n\x07new_isr\x18\x06 \x03(\r\x12\x14\n\x0cold_replicas\x18\x07 \x03(\r\x12\x14\n\x0cnew_replicas\x18\x08 \x03(\r2]\n\x0c\x45ventService\x12M\n\nListEvents\x12\x1e.millpond.v1.ListEventsRequest\x1a\x1f.millpond.v1.ListEventsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,11 +38,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INDEXRANGE']._serialized_start=244
   _globals['_INDEXRANGE']._serialized_end=288
   _globals['_CLUSTEREVENT']._serialized_start=291
-  _globals['_CLUSTEREVENT']._serialized_end=536
-  _globals['_ERASED']._serialized_start=538
-  _globals['_ERASED']._serialized_end=611
-  _globals['_PARTITIONCHANGE']._serialized_start=614
-  _globals['_PARTITIONCHANGE']._serialized_end=783
-  _globals['_EVENTSERVICE']._serialized_start=785
-  _globals['_EVENTSERVICE']._serialized_end=878
+  _globals['_CLUSTEREVENT']._serialized_end=578
+  _globals['_GROUPACTION']._serialized_start=581
+  _globals['_GROUPACTION']._serialized_end=713
+  _globals['_ERASED']._serialized_start=715
+  _globals['_ERASED']._serialized_end=788
+  _globals['_PARTITIONCHANGE']._serialized_start=791
+  _globals['_PARTITIONCHANGE']._serialized_end=960
+  _globals['_EVENTSERVICE']._serialized_start=962
+  _globals['_EVENTSERVICE']._serialized_end=1055
 # @@protoc_insertion_point(module_scope)

@@ -35,7 +35,7 @@ class IndexRange(_message.Message):
     def __init__(self, after: _Optional[int] = ..., through: _Optional[int] = ...) -> None: ...
 
 class ClusterEvent(_message.Message):
-    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here", "addresses", "erased")
+    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here", "addresses", "erased", "action")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -46,6 +46,7 @@ class ClusterEvent(_message.Message):
     DECIDED_HERE_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     ERASED_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
     index: int
     time_ms: int
     kind: str
@@ -56,7 +57,22 @@ class ClusterEvent(_message.Message):
     decided_here: bool
     addresses: _containers.RepeatedScalarFieldContainer[str]
     erased: Erased
-    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ..., addresses: _Optional[_Iterable[str]] = ..., erased: _Optional[_Union[Erased, _Mapping]] = ...) -> None: ...
+    action: GroupAction
+    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ..., addresses: _Optional[_Iterable[str]] = ..., erased: _Optional[_Union[Erased, _Mapping]] = ..., action: _Optional[_Union[GroupAction, _Mapping]] = ...) -> None: ...
+
+class GroupAction(_message.Message):
+    __slots__ = ("group", "principal", "topic", "partition", "offset")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    principal: str
+    topic: str
+    partition: int
+    offset: int
+    def __init__(self, group: _Optional[str] = ..., principal: _Optional[str] = ..., topic: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Erased(_message.Message):
     __slots__ = ("topic", "principal", "keys", "records")

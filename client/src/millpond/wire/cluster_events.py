@@ -31,6 +31,11 @@ _KINDS: Final = {
     "move_cancelled": "the move of {partitions} was cancelled",
     "erase_started": "{who} began to erase {keys} from {topic}",
     "erase_finished": "{who} erased {keys} with {records} from {topic}",
+    "group_paused": "{who} paused group {group}",
+    "group_resumed": "{who} resumed group {group}",
+    "group_reset": "{who} reset the offsets of group {group}",
+    "record_skipped": "{who} skipped a record for group {group}",
+    "record_unskipped": "{who} removed a skip from group {group}",
     "gap": "no reachable broker has a record of what happened here",
 }
 _REASONS: Final = {
@@ -86,9 +91,21 @@ class Erased(NamedTuple):
     records: int
 
 
+class GroupAction(NamedTuple):
+    """Who has changed a consumer group, and where. `topic` is empty for a pause or a resume, and the last two
+    fields are None unless the action concerns a single partition.
+    """
+
+    group: str
+    principal: str
+    topic: str
+    partition: int | None
+    offset: int | None
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterEvent:
-    """A change to one broker, or to several partitions for the same reason."""
+    """A change to one broker or consumer group, or to several partitions for the same reason."""
 
     index: int
     """The position in the metadata log, which orders the events. Several events can share one."""
@@ -112,6 +129,10 @@ class ClusterEvent:
     """For `"erase_started"` and `"erase_finished"`: the `topic`, the `principal`, and how many `keys` and
     `records`.
     """
+    action: GroupAction | None = None
+    """For a pause, a resume, a reset or a skip: the `group`, the `principal`, and any `topic`, `partition`
+    and `offset`.
+    """
 
     @property
     def message(self) -> str:
@@ -123,7 +144,7 @@ class ClusterEvent:
             self.partitions,
             self.partition_count,
             addresses=self.addresses,
-            erased=self.erased,
+            subject=self.erased or self.action,
         )
 
     def as_dict(self) -> dict[str, Any]:
@@ -139,14 +160,18 @@ def describe(
     count: int,
     *,
     addresses: Sequence[str] = (),
-    erased: Erased | None = None,
+    subject: Erased | GroupAction | None = None,
 ) -> str:
     """Describe an event in one line. `count` includes the partitions that are not listed."""
-    if erased is not None:
-        keys, records = _counted(erased.keys, "key"), _counted(erased.records, "record")
+    if isinstance(subject, Erased):
+        keys, records = _counted(subject.keys, "key"), _counted(subject.records, "record")
         return _KINDS[kind].format(
-            who=erased.principal or "a client", keys=keys, records=records, topic=erased.topic
+            who=subject.principal or "a client", keys=keys, records=records, topic=subject.topic
         )
+    if subject is not None:
+        text = _KINDS[kind].format(who=subject.principal or "a client", group=subject.group)
+        place = "" if subject.partition is None else f"-{subject.partition} offset {subject.offset}"
+        return f"{text} ({subject.topic}{place})" if subject.topic else text
     text = (
         _KINDS[kind].format(broker=broker, partitions=_counted(count, "partition"))
         if kind in _KINDS

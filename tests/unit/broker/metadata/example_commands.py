@@ -44,6 +44,7 @@ from millpond_broker.core.metadata.commands import (
     Reassignment,
     ReassignPartitions,
     RecordErasureTrims,
+    RecordGroupAction,
     RecordKeyWriter,
     RecordTrim,
     RegisterBroker,
@@ -126,4 +127,5 @@ EXAMPLES: list[Command] = [
     BeginErasure((ErasedEnds(bytes(16), (0, 2**40)),), bytes(16), bytes(32), (bytes(16),), "ann"),
     RecordErasureTrims(7, (ErasedLog(bytes(16), 3, 2**40, 2),)),
     ConfirmErasure(7, 3, (0, 12), 2**33, ("set-aside/a.jsonl on broker 3",)),
+    RecordGroupAction("record_skipped", "billing", "ann", "orders", 0, 41),
 ]

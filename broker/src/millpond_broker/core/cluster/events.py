@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from millpond.wire.cluster_events import Erased, PartitionChange
+from millpond.wire.cluster_events import Erased, GroupAction, PartitionChange
 from millpond.wire.erasures import DIGEST_BYTES
 from millpond.wire.names import is_reserved_name
 from millpond_broker.core.cluster.internal_topics import shown_name
@@ -42,6 +42,7 @@ class Event(NamedTuple):
     decided_here: bool
     addresses: tuple[str, ...] = ()
     erased: Erased | None = None
+    action: GroupAction | None = None
 
 
 class Decisions(NamedTuple):
@@ -61,10 +62,15 @@ def decider(change: Change) -> int | None:
 
 def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list[Event]:
     """Return the events of a change. `decisions` is None unless this broker is its decider."""
+    index, is_decider, command = change.after.version, decisions is not None, change.command
+    if isinstance(command, commands.RecordGroupAction):
+        action = GroupAction(
+            command.group, command.principal, command.topic, command.partition, command.offset
+        )
+        return [Event(index, time_ms, command.kind, "", None, (), is_decider, action=action)]
     grouped: defaultdict[tuple[str, str, int | None], list[PartitionChange]] = defaultdict(list)
     for kind, reason, broker in _member_events(change, decisions):
         grouped[kind, reason, broker] = []
-    command = change.command
     elections = command.elections if isinstance(command, commands.ElectLeaders) else ()
     kinds = {(each.topic_id, each.partition): each.kind for each in elections}
     # The leader epochs that an erasure begins are no elections.
@@ -87,7 +93,6 @@ def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list
         if kind := _move_event(old, new):
             is_cancelled = kind == "move_cancelled"
             grouped[kind, "", None].append(entry._replace(old_replicas=old.target) if is_cancelled else entry)
-    index, is_decider = change.after.version, decisions is not None
     return [
         *(
             Event(index, time_ms, *key, tuple(sorted(it, key=_order)), is_decider)

@@ -26,7 +26,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, GROUP_REPAIRS_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -73,6 +73,7 @@ from millpond_broker.core.metadata.commands import (
     RaiseFeatureLevel,
     ReassignPartitions,
     RecordErasureTrims,
+    RecordGroupAction,
     RecordKeyWriter,
     RecordTrim,
     RegisterBroker,
@@ -196,6 +197,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     BeginErasure: ERASURES_LEVEL,
     RecordErasureTrims: ERASURES_LEVEL,
     ConfirmErasure: ERASURES_LEVEL,
+    RecordGroupAction: GROUP_REPAIRS_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -208,7 +210,7 @@ def _refuse_undecodable(
     raise UnsupportedFormat(what=command.reason)
 
 
-def _apply_barrier(image: MetadataImage, _index: int, _command: Barrier) -> tuple[MetadataImage, Applied]:
+def _change_nothing(image: MetadataImage, _index: int, _command: Command) -> tuple[MetadataImage, Applied]:
     return image, Applied()
 
 
@@ -224,7 +226,8 @@ HANDLERS: Final[dict[type, _Handler]] = {
     RecordTrim: topics.record_trim,
     RecordKeyWriter: key_writers.record_key_writer,
     ChangePartitions: topics.change_partitions,
-    Barrier: _apply_barrier,
+    Barrier: _change_nothing,
+    RecordGroupAction: _change_nothing,
     AddVoter: brokers.add_voter,
     RemoveVoter: brokers.remove_voter,
     MoveCluster: brokers.move_cluster,
@@ -282,7 +285,8 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     changed, result = _execute(image, index, envelope)
     if _should_remember(image, envelope.command, result):
         changed = replace(changed, proposers=frozen(_proposers_with_result(image, index, envelope, result)))
-    return with_history(image, replace(changed, version=index), envelope.command), result
+    is_event = isinstance(envelope.command, RecordGroupAction) and isinstance(result, Applied)
+    return with_history(image, replace(changed, version=index), envelope.command, is_event=is_event), result
 
 
 def _undecodable_if_above_level(image: MetadataImage, envelope: Envelope) -> Envelope:

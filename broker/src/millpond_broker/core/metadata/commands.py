@@ -707,6 +707,21 @@ class ConfirmErasure:
     set_aside: tuple[str, ...] = ()
 
 
+# --- from feature level 29 ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RecordGroupAction:
+    """Changes nothing, and leaves a cluster event of this kind. The other fields are a `GroupAction`."""
+
+    kind: str
+    group: str
+    principal: str
+    topic: str = ""
+    partition: int | None = None
+    offset: int | None = None
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -756,6 +771,7 @@ Command = (
     | BeginErasure
     | RecordErasureTrims
     | ConfirmErasure
+    | RecordGroupAction
 )
 """All commands that can be proposed."""
 

@@ -18,9 +18,12 @@ PARTITIONS_KEPT: Final = 30_000
 
 
 def with_history(
-    before: MetadataImage, after: MetadataImage, command: Command | Undecodable
+    before: MetadataImage, after: MetadataImage, command: Command | Undecodable, *, is_event: bool
 ) -> MetadataImage:
-    """Return `after` with the history of `before`, extended by the command that led from one to the other."""
+    """Return `after` with the history of `before`, extended by the command that led from one to the other.
+
+    `is_event`: the command is kept even if it has changed nothing.
+    """
     history = before.history or History(before.version, ())
     partitions = tuple(
         (new, number, old.partitions[number], new.partitions[number])
@@ -31,7 +34,8 @@ def with_history(
     )
     has_new_members = before.brokers is not after.brokers or before.voters is not after.voters
     has_new_erasures = before.erasures is not after.erasures
-    if partitions or has_new_members or has_new_erasures or before.controller_epoch != after.controller_epoch:
+    has_new_controller = before.controller_epoch != after.controller_epoch
+    if is_event or partitions or has_new_members or has_new_erasures or has_new_controller:
         changes = (*history.changes, Change(command, _members(before), _members(after), partitions))
         history = History(history.after_index, changes)
         while len(history.changes) > 1 and _is_too_long(history.changes):

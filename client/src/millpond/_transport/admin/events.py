@@ -13,7 +13,7 @@ from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import events_pb2 as pb
-from millpond.wire.cluster_events import ClusterEvent, Erased, PartitionChange
+from millpond.wire.cluster_events import ClusterEvent, Erased, GroupAction, PartitionChange
 from millpond.wire.errors import MillpondError
 
 EVENTS: Final = pb.DESCRIPTOR.services_by_name["EventService"]
@@ -98,7 +98,13 @@ def _event(event: pb.ClusterEvent, time_ms: int) -> ClusterEvent:
         partition_count=event.partition_count,
         addresses=tuple(event.addresses),
         erased=Erased(*attrgetter(*Erased._fields)(event.erased)) if event.HasField("erased") else None,
+        action=_action(event.action) if event.HasField("action") else None,
     )
+
+
+def _action(action: pb.GroupAction) -> GroupAction:
+    place = (action.partition, action.offset) if action.HasField("partition") else (None, None)
+    return GroupAction(action.group, action.principal, action.topic, *place)
 
 
 def _partition_change(change: pb.PartitionChange) -> PartitionChange:
