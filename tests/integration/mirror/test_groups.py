@@ -216,3 +216,57 @@ async def test_a_moment_that_exceeds_one_answer_of_a_broker_can_be_read_again(pa
     successor = Staging(connection)
     await successor.load()
     assert successor.head.complete.snapshot.groups["g"] == positions
+
+
+async def repaired_group(client):
+    """The group `g` is paused, and skips offset 1 of `t` and of `u`."""
+    for name in ("t", "u"):
+        await client.admin.create_topic(name, partitions=1)
+        await send(client, name, b"0", b"1", b"2")
+    async with client.consumer("t", "u", group="g"):
+        pass
+    for name in ("t", "u"):
+        await set_position(client, "g", name)
+        await client.admin.skip_record("g", name, partition=0, offset=1)
+    await client.admin.pause_group("g")
+
+
+async def repairs(client):
+    found = await client.admin.describe_group("g")
+    return found.state, {each.topic: each.skipped for each in found.offsets}
+
+
+async def test_a_promotion_keeps_skips_and_pauses_and_brings_no_removed_one_back(pair):
+    east, west = pair.source, pair.standby
+    await repaired_group(east)
+    await pair.mirror_once()
+    assert (await mirror.promote(west, drain_source=east)).missing == ()
+    assert await repairs(west) == ("paused", {"t": (1,), "u": (1,)})
+    await west.admin.resume_group("g")
+    await west.admin.unskip_record("g", "u", partition=0, offset=1)
+    await pair.reversed.mirror_once()
+    await mirror.promote(east, drain_source=west)
+    assert await repairs(east) == ("empty", {"t": (1,), "u": ()})
+    async with east.consumer("t", "u", group="g", stop="end") as consumer:
+        assert sorted([(it.topic, it.offset) async for it in consumer]) == [("t", 2), ("u", 1), ("u", 2)]
+
+
+async def test_a_deleted_topic_that_a_standby_keeps_has_its_skips(pair):
+    await repaired_group(pair.source)
+    await pair.mirror_once()
+    await pair.source.admin.delete_topic("u")
+    await pair.mirror_once()
+    await mirror.promote(pair.standby)
+    assert await repairs(pair.standby) == ("paused", {"t": (1,), "u": (1,)})
+
+
+@pytest.mark.parametrize("topics", [(), ("t",)])
+async def test_a_restore_keeps_skips_and_pauses_only_a_group_that_has_not_lived_on(pair, tmp_path, topics):
+    await repaired_group(pair.source)
+    async with opened(str(tmp_path / "backup"), is_new=True) as store:
+        await back_up(pair.source, store)
+        assert (await restore(pair.standby, store, topics=topics)).missing == ()
+        await pair.source.admin.resume_group("g")
+        await restore(pair.source, store, topics=["t"], as_name="copy")
+    assert await repairs(pair.standby) == ("paused", dict.fromkeys(topics or ("t", "u"), (1,)))
+    assert await repairs(pair.source) == ("empty", {"copy": (1,), "t": (1,), "u": (1,)})

@@ -27,7 +27,7 @@ def beginnings_of(groups: Mapping[str, StoredGroup], topics: Mapping[str, Stored
     """
     ids = {name: topic.id for name, topic in topics.items()}
     found = {}
-    for group, (_, beginnings) in groups.items():
+    for group, (_, beginnings, *_) in groups.items():
         partitions = {}
         for known in beginnings.topics:
             is_same_topic = ids.get(known.name) == known.topic_id

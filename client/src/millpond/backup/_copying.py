@@ -45,6 +45,7 @@ from millpond._transport.backup.holding import CommitsSeen, Hold
 from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader, find_last_record
 from millpond.backup._beginnings import BEGINNINGS, beginnings_of
 from millpond.backup._concurrency import SMALL_AT_ONCE, both, run_bounded
+from millpond.backup._group_repairs import repairs_of
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
 from millpond.backup._scheduled import ScheduledReader
@@ -292,6 +293,7 @@ class Copier:
         if not self._scope.topic_names:
             requests[BEGINNINGS] = beginnings_of(moment.positions, self._scope.topics)
         ends = {key: each.end for key, each in wanted.items()}
+        requests |= repairs_of(moment.positions, ends)
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),

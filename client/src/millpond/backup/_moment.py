@@ -171,7 +171,7 @@ class MomentFinder:
         marks = [each.mark for group in groups for each in group.committed if each.mark is not None]
         losses = await find_losses(self._connection, self._scope, marks)
         found: dict[str, list[GroupPosition]] = {group: [] for group in moment.positions}
-        for group, (committed, _) in moment.positions.items():
+        for group, (committed, *_) in moment.positions.items():
             for position, mark in committed:
                 if mark is None or mark not in losses:
                     found[group].append(position)

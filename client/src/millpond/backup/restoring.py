@@ -19,7 +19,14 @@ from crc32c import crc32c
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import HAS_WITHDRAWALS, IS_SECURED, RIGHTS, absent, without_moved
-from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import (
+    PAUSED_GROUPS,
+    GroupPosition,
+    PartitionCopy,
+    Piece,
+    Snapshot,
+    TopicCopy,
+)
 from millpond._core.backup.succession import candidates, continues, left_behind
 from millpond._transport.admin import erasures
 from millpond._transport.admin import topics as admin
@@ -31,6 +38,7 @@ from millpond._transport.backup.standby import requires_credentials
 from millpond.backup import _replacing as replacing
 from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._concurrency import run_bounded
+from millpond.backup._group_repairs import restore_repairs
 from millpond.backup._installing import create_topic, replay_requests, schedule_again
 from millpond.backup._origins import complete_lineages
 from millpond.backup.schemas import restore_schemas, stranger
@@ -410,14 +418,20 @@ class _RestoreRun:
         if is_dry:
             await run_bounded(self._verify_partition, copies.values())
         elif not is_filled:
+            paused = await self._groups_to_pause(positions if topics else None)
             await self._create_topics()
             # Positions are stored before the records, while the groups have no members. See `_add_epochs`.
             for group, its in positions.items():
                 await calls.set_positions(self._connection, group, its, {})
+            # Likewise the pauses, since a run after an interruption finds these groups present.
+            await restore_repairs(self._connection, snapshot, (), (), paused)
             await run_bounded(lambda key: self._fill_partition(key, copies[key]), copies)
             await self._add_epochs(positions)
             if not topics:
                 self._notes += await restore_beginnings(self._connection, snapshot)
+            self._missing += await restore_repairs(
+                self._connection, snapshot, self._topics, positions, paused
+            )
             self._notes += await complete_lineages(self._connection, self._topics, self._epochs)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
             self._notes += await replay_requests(
@@ -459,6 +473,21 @@ class _RestoreRun:
         known = self._connection.view.topics
         marks = [known[name].config.get("restoring") if name in known else None for name in self._topics]
         return marks[-1:] == [self._all_filled_marker()] and None not in marks
+
+    async def _groups_to_pause(self, restored: Collection[str] | None) -> list[str]:
+        """Return the snapshot's paused groups, of all or only these. A group that has lived on since the
+        snapshot is left as it is.
+        """
+        connection, snapshot = self._connection, self._snapshot
+        paused = [it for it in snapshot.requests.get(PAUSED_GROUPS, ()) if restored is None or it in restored]
+        if paused and (self._is_beside or connection.view.cluster_id.hex() == snapshot.cluster):
+            present = {
+                it.group for it in await list_groups(connection, connection.deadline(None), whole=True)
+            }
+            paused = [it for it in paused if it not in present]
+        if paused:
+            self._notes.append(f"these groups wait for `millpond group resume`: {_name_list(paused)}")
+        return paused
 
     async def _add_epochs(self, positions: Mapping[str, Sequence[GroupPosition]]) -> None:
         """Store the positions again, with the leader epochs that their records now have (rule 3).

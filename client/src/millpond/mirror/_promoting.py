@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
-from millpond._core.backup.snapshot import GroupPosition
+from millpond._core.backup.snapshot import PAUSED_GROUPS, GroupPosition
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
 from millpond._core.queue_topics import dead_letters, tiers
@@ -25,6 +25,7 @@ from millpond._transport.backup.standby import ClusterRole
 from millpond._transport.connection.connection import Connection
 from millpond.backup._beginnings import BEGINNINGS, restore_beginnings
 from millpond.backup._concurrency import run_bounded
+from millpond.backup._group_repairs import clear_repairs, restore_repairs
 from millpond.backup._installing import replay_requests, schedule_again
 from millpond.client import Client
 from millpond.mirror._applying import Applier
@@ -260,9 +261,14 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     missing += await follow_schemas(standby, staging.head, snapshot.requests)
 
     positions = copies.positions_of(moment)
-    await _delete_other_groups(connection, moment, {*positions, *snapshot.requests.get(BEGINNINGS, ())})
+    kept = await _delete_other_groups(
+        connection, moment, {*positions, *snapshot.requests.get(BEGINNINGS, ())}
+    )
+    await clear_repairs(connection, kept)
     await _install_positions(connection, applier, positions)
     missing += await restore_beginnings(connection, snapshot)
+    paused = snapshot.requests.get(PAUSED_GROUPS, ())
+    missing += await restore_repairs(connection, snapshot, snapshot.topics, positions, paused)
     queues, notes = await _install_queues(connection, moment, missing)
     if staging.head.has_outdated_moment:
         notes.append("the source has erased keys after this recovery point: repeat those erases")
@@ -292,9 +298,11 @@ async def _schedule(
     return await schedule_again(connection, snapshot.id, ids, pages, is_dry=is_dry, keeps_missed_runs=True)
 
 
-async def _delete_other_groups(connection: Connection, moment: Moment, consumers: Container[str]) -> None:
+async def _delete_other_groups(
+    connection: Connection, moment: Moment, consumers: Container[str]
+) -> list[str]:
     """Delete the groups from the time before the cluster became a standby. One of them may have a name that
-    the moment needs for the other kind of group (rule G2).
+    the moment needs for the other kind of group (rule G2). Returns the consumer groups that stay.
     """
     workers = {queue["group"] for queue in moment.snapshot.requests.get("queues", ())}
 
@@ -302,7 +310,7 @@ async def _delete_other_groups(connection: Connection, moment: Moment, consumers
         request = groups.group_request("Delete", group)
         await groups.ask_coordinator(connection, "DeleteGroup", group, request, connection.deadline(None))
 
-    others = []
+    others, kept = [], []
     for listed in await groups.list_groups(connection, connection.deadline(None), whole=True):
         if listed.kind == "consumers":
             is_wanted = listed.group in consumers
@@ -310,7 +318,10 @@ async def _delete_other_groups(connection: Connection, moment: Moment, consumers
             is_wanted = listed.group in workers and listed.group not in consumers
         if not is_wanted:
             others.append(listed.group)
+        elif listed.kind == "consumers":
+            kept.append(listed.group)
     await run_bounded(delete, others)
+    return kept
 
 
 async def _install_positions(

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from millpond._core.backup.snapshot import Snapshot
+from millpond._core.backup.snapshot import SKIPS, Snapshot
 
 SIDES: Final = ("key", "value")
 """The suffixes of the subjects of a topic's schemas."""
 
 
 def renamed(snapshot: Snapshot, names: Mapping[str, str]) -> Snapshot:
-    """Return a snapshot of only these topics, each under its new name, with its positions and queues.
+    """Return a snapshot of only these topics, each under its new name, with its groups and queues.
 
     The topics' schemas are kept under the old subjects as well as the new ones, because other schemas may
     refer to the old subjects.
@@ -34,6 +34,9 @@ def renamed(snapshot: Snapshot, names: Mapping[str, str]) -> Snapshot:
         for each in requests.get("queues", ())
         if each["topic"] in names
     ]
+    if SKIPS in requests:
+        skips = [each._replace(topic=names[each.topic]) for each in snapshot.skips if each.topic in names]
+        requests = {**requests, SKIPS: skips}
     return replace(
         snapshot,
         topics={new: snapshot.topics[old] for old, new in names.items()},

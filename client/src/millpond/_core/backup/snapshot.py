@@ -25,6 +25,9 @@ NO_TERM: Final = -1
 """The `term` of a copy that no later backup may extend, because it was read from a stopped broker's
 directory. Its last offsets and epochs may never have been the cluster's.
 """
+SKIPS: Final = "skips"
+PAUSED_GROUPS: Final = "paused_groups"
+"""Keys of a snapshot's `requests` for `GroupSkip` rows and for names. A backup omits empty lists."""
 
 
 class Piece(NamedTuple):
@@ -127,6 +130,16 @@ class GroupPosition(NamedTuple):
     note: str = ""
 
 
+class GroupSkip(NamedTuple):
+    """A record that a consumer group leaves out (rule G14)."""
+
+    group: str
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+
+
 class QueueProgress(NamedTuple):
     """The progress of a group of workers in one partition, as brokers store it (in base64)."""
 
@@ -217,6 +230,11 @@ class Snapshot:
         }
 
     @property
+    def skips(self) -> list[GroupSkip]:
+        """The records that the groups leave out."""
+        return [GroupSkip(*row) for row in self.requests.get(SKIPS, ())]
+
+    @property
     def records(self) -> int:
         """The number of offsets that the snapshot covers."""
         partitions = [partition for topic in self.topics.values() for partition in topic.partitions]
@@ -250,6 +268,8 @@ def encode(snapshot: Snapshot) -> bytes:
         values["has_other_keys"] = True
     if any("paused_keys" in queue for queue in snapshot.requests.get("queues", ())):
         values["has_paused_keys"] = True  # for the same reason
+    if SKIPS in snapshot.requests or PAUSED_GROUPS in snapshot.requests:
+        values["has_group_repairs"] = True  # likewise
     body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 
@@ -271,6 +291,7 @@ def decode(data: bytes) -> Snapshot:
     values = json.loads(body)
     values.pop("has_other_keys", None)
     values.pop("has_paused_keys", None)
+    values.pop("has_group_repairs", None)
     if unknown := values.keys() - Snapshot.__dataclass_fields__.keys():
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
     stamps = _parse_stamps(*values.get("requests", {}).pop("stamps", ((), None)))

@@ -14,6 +14,7 @@ from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.planning import within
 from millpond._core.backup.rights import RIGHTS
 from millpond._core.backup.snapshot import (
+    SKIPS,
     GroupPosition,
     PartitionCopy,
     Piece,
@@ -206,7 +207,7 @@ def moment_of(head: Head, snapshot: Snapshot, at_ms: int, stable_ends: Mapping[s
 
 def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
     """Add the topics of an earlier moment that the source has deleted less than a day ago, with their
-    positions and queues. Their scheduled messages go.
+    positions, skips and queues. Their scheduled messages go.
     """
     old = earlier.snapshot
     old_ids = ids_of(old)
@@ -236,12 +237,15 @@ def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
     for group, positions in within(old.groups, ends, lambda _: None):
         groups[group] = groups.get(group, ()) + positions
     settings = [queue for queue in old.requests.get("queues", ()) if queue["topic"] in deleted_ms]
+    requests = {**new.requests, "queues": [*new.requests.get("queues", ()), *settings]}
+    if skips := [each for each in old.skips if each.topic in deleted_ms and each.group in groups]:
+        requests[SKIPS] = [*new.skips, *skips]
     snapshot = replace(
         new,
         topics={**new.topics, **kept},
         groups=groups,
         queues=new.queues + tuple(queue for queue in old.queues if queue.topic in deleted_ms),
-        requests={**new.requests, "queues": [*new.requests.get("queues", ()), *settings]},
+        requests=requests,
     )
     stable_ends = {name: earlier.stable_ends[name] for name in deleted_ms}
     return Moment(snapshot, moment.at_ms, {**moment.stable_ends, **stable_ends}, copy_ids, deleted_ms)

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.json_format import MessageToDict
 
 from millpond._core.backoff import Deadline
-from millpond._core.backup.snapshot import GroupPosition, LogStamp
+from millpond._core.backup.snapshot import GroupPosition, GroupSkip, LogStamp
 from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.ends import written_ends
 from millpond._transport.admin.groups import ask_coordinator, list_groups
@@ -138,10 +138,12 @@ class Committed(NamedTuple):
 
 
 class StoredGroup(NamedTuple):
-    """A consumer group's positions, and what tells it which partitions are new to it (rule G10)."""
+    """A consumer group's positions, beginnings (rule G10), skips and pause."""
 
     committed: tuple[Committed, ...]
     beginnings: groups_pb2.GroupBeginnings
+    skips: tuple[GroupSkip, ...]
+    is_paused: bool
 
 
 async def read_positions(connection: Connection, outage: Outage) -> dict[str, StoredGroup]:
@@ -177,7 +179,12 @@ async def _read_group(connection: Connection, outage: Outage, name: str) -> Stor
             for each in sorted(group.offsets, key=lambda each: (each.topic_id, each.partition))
             if each.topic_id in names
         )
-        return StoredGroup(committed, group.beginnings)
+        skips = tuple(
+            GroupSkip(name, names[each.topic_id], each.partition, each.offset, each.timestamp)
+            for each in group.skips
+            if each.topic_id in names
+        )
+        return StoredGroup(committed, group.beginnings, skips, group.group.state == "paused")
     return None
 
 
