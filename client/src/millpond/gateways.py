@@ -51,6 +51,7 @@ from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.producer.expiry import expiring
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
+from millpond.group_consumer import GroupConsumer
 from millpond.table import Table
 from millpond.tasks._rules.batches import find_batch, jobs_in
 from millpond.tasks._rules.describing import described
@@ -285,6 +286,20 @@ def position_epoch(consumer: Consumer[Any, Any], key: TopicPartition) -> int | N
     after a batch was returned, it is the epoch of that batch.
     """
     return consumer._position_epoch(key)  # noqa: SLF001 - applications need no epochs
+
+
+def reset_id_of(consumer: Consumer[Any, Any], key: TopicPartition) -> int:
+    """Return the ID of the group's latest reset when a member began to read a partition, or 0 (rule G13)."""
+    topic = consumer._connection.view.topics.get(key.topic)  # noqa: SLF001 - applications keep no commits elsewhere
+    assert isinstance(consumer, GroupConsumer), "only groups are reset"
+    return 0 if topic is None else consumer._member.reset_ids.get((topic.topic_id, key.partition), 0)  # noqa: SLF001 - likewise
+
+
+def finish_records(consumer: Consumer[Any, Any]) -> None:
+    """Mark a member's records as processed, so that it can give up partitions before its next poll."""
+    assert isinstance(consumer, GroupConsumer), "only groups revoke partitions"
+    consumer._assignment.asked()  # noqa: SLF001 - applications poll again
+    consumer._apply_member_events()  # noqa: SLF001 - likewise
 
 
 def known_end(consumer: Consumer[Any, Any], key: TopicPartition) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from urllib.parse import quote
 
@@ -24,6 +25,7 @@ from tests.integration.console.looking import (
     search,
     tab,
 )
+from tests.support.waiting import block_until
 
 HOUR_MS = 3_600_000
 
@@ -63,9 +65,44 @@ def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, grou
     expect(rows(page, f"{group.topic}-0, {group.topic}-1")).to_have_count(1)
     expect(rows(page)).to_contain_text(socket.gethostname())
     button(page, "Reset offsets").click()
-    expect(dialog(page)).to_contain_text("Stop all members first")
     expect(dialog(page)).to_contain_text("The group will read")
-    expect(button(dialog(page), "Reset")).to_be_disabled()
+    expect(button(dialog(page), "Reset")).to_be_enabled()
+
+
+def test_a_running_group_is_repaired_from_its_page(console, gateway, client):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": it} for it in ("a", MARKUP, "b")])
+    handled = []
+
+    def handle(record):
+        if record.offset == 1:
+            raise ValueError(record.value.decode())
+        handled.append(record.offset)
+
+    with ThreadPoolExecutor(1) as threads, client.consumer(topic, group=topic) as consumer:
+        threads.submit(consumer.run, handle, retries=0)
+        page = console.open("/")
+        link(page, f"Group {topic} has 1 stuck partition.").click()
+        expect(page.get_by_role("alert")).to_contain_text(f"ValueError: {MARKUP}")
+        expect(elements_from_markup(page)).to_have_count(0)
+        console.check("group-failure")
+        button(page, "Skip offset 1").click()
+        button(dialog(page), "Skip record").click()
+        block_until(lambda: handled == [0, 2])
+        button(page, "Reset offsets").click()
+        button(dialog(page), "Reset").click()
+        block_until(lambda: handled == [0, 2, 0, 2])
+        button(page, "Pause").click()
+        expect(button(page, "Resume")).to_be_visible()
+        assert client.admin.describe_group(topic).state == "paused"
+        tab(page, "Skips").click()
+        button(page, "Remove skip").click()
+        block_until(lambda: client.admin.describe_group(topic).offsets[0].skipped == ())
+        button(page, "Resume").click()
+        expect(button(page, "Pause")).to_be_visible()
+        expect(console.open("/brokers?tab=events").get_by_role("list", name="Events")).to_contain_text(
+            f"resumed group {topic}"
+        )
 
 
 def test_offsets_are_reset_as_the_preview_says_and_not_before(console, gateway, client, group):
@@ -115,17 +152,13 @@ def test_a_reset_to_the_end_skips_no_more_than_its_preview_said(console, gateway
     assert sum(each.lag_records for each in client.admin.describe_group(group.name).offsets) == 1
 
 
-def test_an_open_reset_dialog_follows_the_group_until_its_members_have_stopped(console, gateway, group):
+def test_an_open_reset_dialog_follows_the_group(console, gateway, group):
     page = console.open(group.view)
     button(page, "Reset offsets").click()
     expect(dialog(page)).to_contain_text("read 5 records again")
     polled = gateway.ok("POST", f"{group.member}/poll", {"wait": 20})
     gateway.ok("POST", f"{group.member}/commit", {"done": polled["done"]})
     expect(dialog(page)).to_contain_text("read 8 records again")
-    expect(button(dialog(page), "Reset")).to_be_disabled()
-    gateway.ok("DELETE", group.member)
-    expect(button(dialog(page), "Reset")).to_be_enabled()
-    expect(dialog(page)).not_to_contain_text("Stop all members")
 
 
 def test_a_reset_shows_and_moves_the_priorities_too(console, gateway, client, group):

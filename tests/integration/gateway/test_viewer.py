@@ -54,6 +54,7 @@ BODIES = {
     "/v1/apps/{app}/resume": {"order": "acme"},
     "/v1/groups/{group}/members/{member}/commit": {"done": "x"},
     "/v1/groups/{group}/offsets": {"topic": "orders", "to": "end"},
+    "/v1/groups/{group}/skips": {"topic": "orders", "partition": 0, "offset": 1},
     "/v1/queues": {"topic": "orders", "group": "new"},
     "/v1/queues/{topic}": {"lease": 7},
     "/v1/queues/{topic}/bulk": {"action": "purge"},
@@ -153,6 +154,8 @@ def call(world, operation):
     query = QUERIES.get(operation.path, "")
     if path.startswith("/v1/queues/orders") and not path.endswith("receive"):
         query = "group=mailer&since=1500000000000" if path.endswith("replay") else "group=mailer"
+    if path.endswith("skips") and operation.method == "DELETE":
+        query = "topic=orders&partition=0&offset=1"
     if path.endswith("retry-now"):
         query = "group=failing"
     bodies = BODIES | {

@@ -67,10 +67,12 @@ Kind = Literal[
     "no_workers",
     "jobs_refused",
     "queue_full",
+    "partition_stuck",
     "group_stuck",
     "keys_blocked",
     "keys_paused",
     "queue_paused",
+    "group_paused",
     "queue_slow",
     "group_lagging",
     "schedule_late",
@@ -411,7 +413,15 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
 def _of_group(group: GroupFigures) -> Iterator[Finding]:
     finding = partial(Finding, group=group.group)
     records = group.lag_records or 0
-    if count := group.stuck:
+    if group.state == "paused":
+        cause = f"It is {_counted(records, 'record')} behind." if records else ""
+        yield finding("group_paused", "warning", f"Group {group.group} is paused.", cause, records)
+    elif count := group.stuck_partitions:
+        text = f"Group {group.group} has {_counted(count, 'stuck partition')}."
+        yield finding(
+            "partition_stuck", "critical", text, "A record fails. Fix the cause, or skip it.", count
+        )
+    elif count := group.stuck:
         text = f"Group {group.group} has {_counted(count, 'stuck member')}."
         yield finding("group_stuck", "critical", text, "It commits nothing, although its lag grows.", count)
     elif group.is_behind:

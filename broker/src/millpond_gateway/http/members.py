@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Annotated, Final
 from weakref import WeakValueDictionary
@@ -23,7 +23,15 @@ import msgspec
 
 from millpond import Consumer, TopicPartition
 from millpond.errors import CommitFenced, UnknownMember
-from millpond.gateways import epoch_end, position_epoch, seek_with_epoch, topic_mark_of, view_of
+from millpond.gateways import (
+    epoch_end,
+    finish_records,
+    position_epoch,
+    reset_id_of,
+    seek_with_epoch,
+    topic_mark_of,
+    view_of,
+)
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (
@@ -79,6 +87,10 @@ class Member:
         """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
         self.topic_marks: dict[str, int] = {}
         """The marks that the topics of those records had when they were read."""
+        self.reset_marks: dict[TopicPartition, int] = {}
+        """Likewise the reset marks of their partitions."""
+        self.committed_done = ""
+        """The latest `done` that was committed. Its partitions may have been given up since."""
         self.skipped_confirmed = 0
         """How many of the consumer's `records_skipped` the caller is known to have heard of."""
         self.skipped_reported = "", 0
@@ -94,7 +106,14 @@ def done_token_of(member: Member, polled: list[PolledRecord]) -> str:
     positions = {each.key: each.after for each in polled}
     names = {key.topic for key in positions}
     marks = {name: mark for name, mark in member.topic_marks.items() if name in names}
-    return encode_done(Done(marks, positions))
+    reset_marks = {key: mark for key in positions if (mark := member.reset_marks[key])}
+    return encode_done(Done(marks, positions, reset_marks))
+
+
+def _reset_mark_of(member: Member, key: TopicPartition) -> int:
+    """Return a checksum of the latest reset before the member began this partition, or 0 without one."""
+    reset_id = reset_id_of(member.consumer, key)
+    return reset_id and reset_id % 2**32 + 1
 
 
 def report_skipped(member: Member, done: str) -> int:
@@ -183,6 +202,9 @@ class Members:
         while not member.in_hand and not self._cluster.stopping.is_set():
             left = max(until - loop.time(), 0.0)
             member.in_hand = await poll_with_positions(member.consumer, limit, min(left, POLL_SECONDS))
+            member.reset_marks = {
+                key: _reset_mark_of(member, key) for key in {it.key for it in member.in_hand}
+            }
             member.topic_marks = await self._marks_of(member.in_hand)
             if not left or (not member.in_hand and await is_gone()):
                 break
@@ -213,21 +235,36 @@ class Members:
 
     async def commit(self, member: Member, done: str) -> None:
         """Commit a `done` value. If some partitions have moved, or are those of a deleted topic, commit the
-        rest and raise CommitFenced.
+        rest and raise CommitFenced. Positions from before a reset have no effect (rule G13).
         """
         decoded = decode_done(done)
         reported_done, skipped = member.skipped_reported
         if done == reported_done:
             member.skipped_confirmed = skipped
+        if done == member.committed_done and not member.in_hand:
+            return
         positions = await self._carried_over(decoded)
         if positions:
-            await self._commit_positions(member, positions)
+            await self._commit_positions(member, positions, decoded.reset_marks)
         if len(positions) < len(decoded.positions):
             raise CommitFenced(group=member.group)
+        member.committed_done = done
+        if not member.in_hand:
+            finish_records(member.consumer)
 
-    async def _commit_positions(self, member: Member, positions: dict[TopicPartition, Position]) -> None:
+    async def _commit_positions(
+        self,
+        member: Member,
+        positions: dict[TopicPartition, Position],
+        reset_marks: Mapping[TopicPartition, int],
+    ) -> None:
+        def is_current(key: TopicPartition) -> bool:
+            return _reset_mark_of(member, key) in (0, reset_marks.get(key))
+
         await self._wait_for_assignment(member, positions)
         valid = {key: await self._without_lost(member, key, each) for key, each in positions.items()}
+        valid = {key: each for key, each in valid.items() if is_current(key)}
+        positions = {key: positions[key] for key in valid}
         offsets = {key: position.offset for key, position in valid.items()}
         fenced: CommitFenced | None = None
         stored = dict(offsets)
@@ -237,7 +274,8 @@ class Members:
             # Commit the partitions one by one, to find out which of them have moved.
             for key, offset in offsets.items():
                 try:
-                    await member.consumer.commit({key: offset})
+                    if is_current(key):
+                        await member.consumer.commit({key: offset})
                 except CommitFenced as error:
                     fenced = error
                     del stored[key]
@@ -247,7 +285,8 @@ class Members:
         # A consumer that has just taken over from another gateway may be behind what the caller has
         # processed. Move it there, so that those records do not come again.
         for key, offset in stored.items():
-            if key in member.consumer.assignment and member.consumer.position(*key) < offset:
+            is_behind = key in member.consumer.assignment and member.consumer.position(*key) < offset
+            if is_behind and is_current(key):
                 await seek_with_epoch(member.consumer, key, *valid[key])
                 # Commit again, because only now is the offset stored with its leader epoch.
                 await member.consumer.commit({key: offset})

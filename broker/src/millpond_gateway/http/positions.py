@@ -9,7 +9,8 @@ may have stored ids with the offset alone, which stay valid.
 Both also have their topic's *mark*, a checksum of its id, which tells it from others of the same name. The id
 of an event begins by naming its first partition once more, with the mark. For example,
 `0:5312096274,0:2,0:17` is offset 17 of partition 0, in leader epoch 2. A `done` has the mark among the
-epochs, under a partition for which it has no offset.
+epochs, under a partition for which it has no offset. Once a group has been reset, the epochs also have the
+*reset mark* with which each partition was read (rule G13), under `RESET_MARKS_FROM` plus its number.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ DIGITS_MAX: Final = 18
 """Numbers of this length fit into 64 bits."""
 PRIORITY_STEP: Final = 10_000
 """An event id numbers the partitions of each priority topic from a multiple of this. No topic has more."""
+RESET_MARKS_FROM: Final = 100_000
 
 
 class Position(NamedTuple):
@@ -77,6 +79,8 @@ class Done(NamedTuple):
     topic_marks: dict[str, int]
     """The mark of each topic. Older gateways leave them out."""
     positions: dict[TopicPartition, Position]
+    reset_marks: Mapping[TopicPartition, int] = MappingProxyType({})
+    """By partition, a checksum of the group's latest reset when it was read, if there was one."""
 
 
 class Carrier(NamedTuple):
@@ -257,6 +261,11 @@ def encode_done(done: Done) -> str:
             epochs.setdefault(topic, {})[partition] = epoch
     if not offsets:
         return ""
+    for (
+        topic,
+        partition,
+    ), reset_mark in done.reset_marks.items():  # older gateways take the last for the topic's
+        epochs.setdefault(topic, {})[RESET_MARKS_FROM + partition] = reset_mark
     for topic, topic_mark in done.topic_marks.items():
         unused_partition = max(offsets[topic]) + 1
         epochs.setdefault(topic, {})[unused_partition] = topic_mark
@@ -279,5 +288,11 @@ def decode_done(done: str) -> Done:
         for topic, partitions in members[: len(members) - len(names)]
         for partition, epoch in partitions
     }
+    reset_marks = {
+        key: mark
+        for key in offsets
+        if (mark := epochs.pop(TopicPartition(key.topic, RESET_MARKS_FROM + key.partition), 0))
+    }
     topic_marks = {key.topic: number for key, number in epochs.items() if key not in offsets}
-    return Done(topic_marks, {key: Position(offset, epochs.get(key)) for key, offset in offsets.items()})
+    positions = {key: Position(offset, epochs.get(key)) for key, offset in offsets.items()}
+    return Done(topic_marks, positions, reset_marks)

@@ -216,7 +216,7 @@ async def list_partitions(gateway: Gateway, call: HttpCall) -> PartitionStates:
 
 
 async def list_events(gateway: Gateway, call: HttpCall) -> Events:
-    """List the latest elections, ISR changes, moves, and changes of brokers and the controller."""
+    """List the latest elections, ISR changes, moves, changes of brokers, and repairs of groups."""
     admin = await gateway.admin()
     found = await admin.events(topic=call.query.topic, limit=call.query.limit, partitions_max=3)
     rows = [it.as_dict() | {"time": it.time and to_milliseconds(it.time)} for it in reversed(found)]

@@ -127,8 +127,16 @@ class Offsets(msgspec.Struct, kw_only=True):
     changes: list[OffsetChange]
 
 
+class Skip(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A record that a group leaves out."""
+
+    topic: TopicName
+    partition: Partition
+    offset: Offset
+
+
 class Group(msgspec.Struct, kw_only=True):
-    """A group. `state` is empty, rebalancing while partitions move, or stable."""
+    """A group. `state` is paused, empty, rebalancing while partitions move, or stable."""
 
     group: str
     state: str
@@ -215,13 +223,16 @@ async def list_groups(gateway: Gateway, call: HttpCall) -> Groups:
 
 
 async def describe_group(gateway: Gateway, call: HttpCall) -> dict[str, Any]:
-    """Describe a group: its members, and how far it is in each partition."""
+    """Describe a group: its members, and how far it is in each partition.
+
+    A partition has `failure` if a member fails on one of its records, and `skipped` if the group skips any.
+    """
     admin = await gateway.admin()
     return (await admin.describe_group(call.path.group, partial=call.query.partial)).as_dict()
 
 
 async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
-    """Let a group without members go on elsewhere in a topic."""
+    """Move a group within a topic. Running members first finish their current messages."""
     wanted: Reset = call.body
     given = [name for name in ("to", "timestamp", "shift") if getattr(wanted, name) is not None]
     if len(given) > 1:
@@ -256,6 +267,26 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     ]
     offsets = {each.partition: each.after for each in changes if each.topic == topic}
     return Offsets(offsets=offsets, changes=changes)
+
+
+async def pause_group(gateway: Gateway, call: HttpCall) -> None:
+    """Stop delivering messages to a group's members. The response waits until they have finished theirs."""
+    await (await gateway.admin()).pause_group(call.path.group)
+
+
+async def resume_group(gateway: Gateway, call: HttpCall) -> None:
+    """Resume a paused group."""
+    await (await gateway.admin()).resume_group(call.path.group)
+
+
+async def skip_record(gateway: Gateway, call: HttpCall) -> None:
+    """Have a group leave out one record, now and after any reset. Its members keep running."""
+    await (await gateway.admin()).skip_record(call.path.group, **msgspec.structs.asdict(call.body))
+
+
+async def unskip_record(gateway: Gateway, call: HttpCall) -> None:
+    """Remove a skip. A group that has passed the record gets it only after a reset."""
+    await (await gateway.admin()).unskip_record(call.path.group, **msgspec.structs.asdict(call.query))
 
 
 async def delete_group(gateway: Gateway, call: HttpCall) -> None:
@@ -294,5 +325,9 @@ OPERATIONS = (
     Operation(
         method="POST", path="/v1/groups/{group}/offsets", run=reset_offsets, body=Reset, answer=Offsets
     ),
+    Operation(method="POST", path="/v1/groups/{group}/pause", run=pause_group, status=204),
+    Operation(method="POST", path="/v1/groups/{group}/resume", run=resume_group, status=204),
+    Operation(method="POST", path="/v1/groups/{group}/skips", run=skip_record, body=Skip, status=204),
+    Operation(method="DELETE", path="/v1/groups/{group}/skips", run=unskip_record, query=Skip, status=204),
     Operation(method="DELETE", path="/v1/groups/{group}", run=delete_group, status=204),
 )

@@ -220,14 +220,14 @@ class Share:
             with suppress(MillpondError):  # the next commit includes these offsets
                 await self._commit()
 
-    async def _commit(self) -> None:
-        """Commit, for each assigned partition, the offset below which all messages are settled."""
+    async def _commit(self, revoked: Collection[int] = ()) -> None:
+        """Commit, for each assigned or revoked partition, the offset below which all messages are settled."""
         for topic, partition in self._consumer.assignment:
             self._go_back_to(partition, self._consumer.position(topic, partition))
         firsts = self._progress.first_unacknowledged
         offsets = {
             partition: firsts.get(partition, self._reached.get(partition, 0))
-            for _, partition in self._consumer.assignment
+            for partition in (*revoked, *(key.partition for key in self._consumer.assignment))
         }
         new = {each: offset for each, offset in offsets.items() if offset > self._committed.get(each, 0)}
         if new:
@@ -237,14 +237,14 @@ class Share:
             self._committed |= new
 
     async def _commit_before_revocation(self, partitions: list[TopicPartition]) -> None:
-        """Wait briefly for acknowledgements and commit, before these partitions move to another pool."""
+        """Wait briefly for acknowledgements and commit, before these partitions are given up."""
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):
             async with asyncio.timeout(REVOKE_SECONDS):
                 while gone & self._progress.first_unacknowledged.keys():  # noqa: ASYNC110 - a rare case, and a short one
                     await asyncio.sleep(BUSY_SECONDS)
         with suppress(MillpondError):
-            await self._commit()
+            await self._commit(gone)
         for partition in gone:
             self._reached.pop(partition, None)
             self._committed.pop(partition, None)

@@ -272,7 +272,7 @@ class Member:
         """For each partition lost when the group dropped this member: every position that the group may have
         stored then. If the group still has one of these later, no other member has committed there.
         """
-        self._reset_ids: dict[Partition, int] = {}
+        self.reset_ids: dict[Partition, int] = {}
         """The group's latest reset when this member last began to read each partition."""
         self._reports: dict[Partition, ReportFailure] = {}
         """The failures that wait to be sent."""
@@ -564,9 +564,9 @@ class Member:
                 holding.state = _State.READING
                 holding.is_asked = False
                 starts[partition] = holding.committed = offsets.positions.get(partition)
-                if self._reset_ids.get(partition, offsets.reset_id) != offsets.reset_id:
+                if self.reset_ids.get(partition, offsets.reset_id) != offsets.reset_id:
                     reset.add(partition)
-                self._reset_ids[partition] = offsets.reset_id
+                self.reset_ids[partition] = offsets.reset_id
                 if holding.committed in self._positions_when_dropped.pop(partition, ()):
                     unmoved.add(partition)
         if starts:

@@ -9,7 +9,7 @@ export const GROUP_COLUMNS = [
   { label: "Lag in records", number: true, cell: lagOf },
   { label: "Lag in time", number: true, cell: (row) => duration(row.lag_seconds || null) },
   { label: "Topics", wide: true, cell: (row) => row.topics.join(", ") },
-  { label: "State", cell: (row) => (row.stuck ? html`<${Badge} tone="bad">stuck<//>` : html`<${State} state=${row.state} />`) },
+  { label: "State", cell: (row) => (row.state !== "paused" && (row.stuck || row.stuck_partitions) ? html`<${Badge} tone="bad">stuck<//>` : html`<${State} state=${row.state} />`) },
   { label: "Members", number: true, cell: (row) => count(row.members) },
 ];
 

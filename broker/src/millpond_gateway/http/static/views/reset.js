@@ -2,6 +2,8 @@
 // and that preview follows the group.
 import { api, count, Dialog, Field, html, Notice, plural, Table, url, useData, useLoad, useState } from "../frame/index.js";
 
+// A change waits for the members' current calls, until the group removes a member that hangs.
+export const CHANGE_SECONDS = 120;
 const TARGETS = [["beginning", "Beginning"], ["end", "End"], ["timestamp", "Timestamp"], ["offset", "Offset"], ["shift", "Relative offset"]];
 const INPUTS = {
   timestamp: { label: "Time", type: "datetime-local", step: "1", hint: "In this browser's time zone." },
@@ -39,7 +41,7 @@ async function apply(path, changes, { signal, progress }) {
   let moved = 0;
   for (const rows of Map.groupBy(changes, (row) => `${row.topic} ${row.after}`).values()) {
     const { topic, after: to } = rows[0];
-    await api("POST", path, { body: { topic, to, partitions: rows.map((row) => row.partition) }, signal });
+    await api("POST", path, { body: { topic, to, partitions: rows.map((row) => row.partition) }, signal, seconds: CHANGE_SECONDS });
     progress(`${plural((moved += rows.length), "partition")} moved`);
   }
 }
@@ -53,13 +55,13 @@ export function Reset({ initial, close }) {
   const asked = JSON.stringify(body);
   const { data, error } = useLoad(async (signal) => (
     body ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
-  ), [asked, isInUse], { isLive: true });
+  ), [asked], { isLive: true });
   const changes = data?.asked === asked && !error ? data.changes : null;
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
-  return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes || isInUse}
+  return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes}
     submit=${(_, context) => apply(path, changes, context)} done="Offsets reset.">
-    ${isInUse && html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first, or they will overwrite the new offsets.<//>`}
+    ${isInUse && html`<p>Running members finish their current records, and then continue at the new offsets.</p>`}
     <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
     <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
     <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />

@@ -4,7 +4,7 @@ import { Badge, html } from "../frame/index.js";
 const TONES = {
   good: ["done", "settled", "read", "stable", "valid"],
   info: ["running", "leased"],
-  warn: ["retrying", "waiting", "rebalancing", "expires soon", "expired"],
+  warn: ["retrying", "waiting", "rebalancing", "paused", "expires soon", "expired"],
   bad: ["failed", "dead"],
 };
 
