@@ -281,7 +281,8 @@ groups:
           summary: Consumer group {{ $labels.group }} has growing lag on {{ $labels.topic }}
           description: >-
             The group is reading more slowly than producers write, or not at all. If retention deletes records first, it
-            will never read them. Start or add consumers, or delete the group if it is unused.
+            will never read them. Start or add consumers, resume the group if it is paused, or delete it if it is
+            unused.
 
       - alert: MillpondGroupBehind
         expr: >-
@@ -294,10 +295,26 @@ groups:
           summary: Consumer group {{ $labels.group }} is {{ $value }} s behind on {{ $labels.topic }}
           description: >-
             Its lag is not growing, but it has not caught up. Run `millpond group describe` to see which partitions are
-            behind, and add consumers unless the lag is shrinking.
+            behind, and whether the group is paused. Otherwise add consumers, unless the lag is shrinking.
+
+      - alert: MillpondPartitionStuck
+        expr: >-
+          max by (job, group, topic) (millpond_group_partition_stuck_seconds) > 60
+          unless on (job, group) millpond_group_paused == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
+          summary: Consumer group {{ $labels.group }} has been failing on a record of {{ $labels.topic }} for {{ $value }} s
+          description: >-
+            The record's partition waits. `millpond group describe` shows the record and its error. Fix the cause, or
+            run `millpond group skip`.
 
       - alert: MillpondMembersStuck
-        expr: max by (job, group) (millpond_group_members_stuck) > 0
+        # A restart does not help a member that fails on a record.
+        expr: >-
+          max by (job, group) (millpond_group_members_stuck) > 0
+          unless on (job, group) millpond_group_partition_stuck_seconds
         for: 1m
         labels: {severity: warning}
         annotations:

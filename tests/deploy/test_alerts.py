@@ -69,6 +69,7 @@ BY_BROKER: Final = {
     "millpond_unanswered_bytes_max": "64000000",
     'millpond_group_lag_seconds{topic="orders",partition="0",group="billing"}': "2",
     'millpond_group_members_stuck{group="billing"}': "0",
+    'millpond_group_paused{group="billing"}': "0",
     f"millpond_queue_ready{{{QUEUE}}}": "10",
     f"millpond_queue_oldest_seconds{{{QUEUE}}}": "1",
     f"millpond_queue_dead_total{{{QUEUE}}}": "3",
@@ -129,6 +130,10 @@ FAULTS: Final = {
     "MillpondGroupBehind": {
         'millpond_group_lag_seconds{topic="orders",partition="0",group="billing"}': "900"
     },
+    "MillpondPartitionStuck": {
+        'millpond_group_partition_stuck_seconds{topic="orders",partition="0",group="billing"}': "0+60",
+        'millpond_group_members_stuck{group="billing"}': "1",
+    },
     "MillpondMembersStuck": {'millpond_group_members_stuck{group="billing"}': "1"},
     "MillpondTaskFailing": {'millpond_attempts_streak_failed{app="shop",task="rare"}': "3"},
     "MillpondQueueFailing": {f"millpond_queue_streak_failed{{{QUEUE}}}": "2000"},
@@ -181,6 +186,12 @@ def _overloaded() -> dict[str, object]:
     """Broker 2 reports overload, although its lag is below the alert's other threshold."""
     test = _test("MillpondLoopLag", {'millpond_trouble{kind="overloaded"}': "1"})
     return {**test, "name": "overloaded"}
+
+
+def _paused_at_a_failure() -> dict[str, object]:
+    """An operator is already at work."""
+    fault = FAULTS["MillpondPartitionStuck"] | {'millpond_group_paused{group="billing"}': "1"}
+    return {**_test(None, fault), "name": "paused at a failure"}
 
 
 def _after_a_fail_over() -> dict[str, object]:
@@ -243,7 +254,7 @@ def test_the_dashboard_shows_every_wait_that_alerts_watch() -> None:
 def test_alerts_fire_for_their_faults_and_are_quiet_otherwise(tmp_path: Path) -> None:
     tests = tmp_path / "tests.yml"
     every = [*(_test(alert) for alert in (None, *FAULTS)), _after_a_fail_over(), _after_a_group_is_deleted()]
-    every.append(_overloaded())
+    every += [_overloaded(), _paused_at_a_failure()]
     tests.write_text(json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": every}))
     done = subprocess.run(["promtool", "test", "rules", tests], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
