@@ -275,6 +275,5 @@ func (k *Consumer) gapRemedy(c *cursor) string {
 	if k.member == nil {
 		return "pass SkipDeleted()"
 	}
-	command := fmt.Sprintf("millpond group reset-offsets %q --topic %s --shift 0", k.group, c.topic)
-	return "stop the group's members and run: " + command
+	return fmt.Sprintf("run: millpond group reset-offsets %q --topic %s --shift 0", k.group, c.topic)
 }

@@ -6,6 +6,8 @@ import json
 import os
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -87,3 +89,16 @@ class Cli:
         with millpond.sync.connect(self.bootstrap) as client:
             client.admin.create_topic(name, partitions=partitions, config=config)
         return name
+
+
+def health_of(working: Any) -> tuple[int, dict[str, object]]:
+    """What the command answers where it says that it does."""
+    if not hasattr(working, "address"):
+        while b"answering at " not in (line := working.stderr.readline()):
+            assert line, "it has ended"
+        working.address = line.split()[-1].decode()
+    try:
+        with urllib.request.urlopen(working.address, timeout=10) as answer:
+            return answer.status, json.load(answer)
+    except urllib.error.HTTPError as error:
+        return error.code, json.load(error)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -15,7 +14,7 @@ import pytest
 
 import millpond.sync
 from millpond.testing import LocalCluster
-from tests.support.cli import Cli
+from tests.support.cli import Cli, health_of
 from tests.support.waiting import block_until
 
 HANDLER = """
@@ -69,29 +68,16 @@ def test_a_backlog_of_json_is_worked_off_and_the_command_ends(cli: Cli, tmp_path
     assert sorted(int(line.split()[1]) for line in output.splitlines()) == [3, 7]
 
 
-def _health(working) -> tuple[int, dict[str, object]]:
-    """What the command answers where it says that it does."""
-    if not hasattr(working, "address"):
-        while b"answering at " not in (line := working.stderr.readline()):
-            assert line, "it has ended"
-        working.address = line.split()[-1].decode()
-    try:
-        with urllib.request.urlopen(working.address, timeout=10) as answer:
-            return answer.status, json.load(answer)
-    except urllib.error.HTTPError as error:
-        return error.code, json.load(error)
-
-
 @pytest.mark.proofs
 def test_a_handler_that_hangs_makes_the_worker_unhealthy(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "sums.py").write_text(SUMS)
     topic = cli.topic()
     words = ("work", topic, "sums:add", "--group", topic, "--json", "--time-limit", "0.2", "--http", "0")
     with cli.start(*words, directory=tmp_path) as working:
-        assert _health(working) == (200, {"status": "ok", "troubles": []})
+        assert health_of(working) == (200, {"status": "ok", "troubles": []})
         cli.run("produce", topic, stdin=b'"stop"\n')
-        block_until(lambda: _health(working)[0] != 200)
-        found = _health(working)
+        block_until(lambda: health_of(working)[0] != 200)
+        found = health_of(working)
         assert found[0] == 503
         assert f"is still at message {topic}-" in found[1]["troubles"][0]
         working.kill()
@@ -111,7 +97,7 @@ def test_several_processes_share_the_work_and_replace_one_that_dies(cli: Cli, tm
             if killed is None and len(set(seen)) == 2:
                 killed = seen[0]
                 os.kill(killed, signal.SIGKILL)
-        assert _health(working)[0] == 200
+        assert health_of(working)[0] == 200
         working.send_signal(signal.SIGTERM)
         assert working.wait(timeout=60) == 143
     for process in set(seen):
@@ -171,12 +157,12 @@ def test_a_pool_kills_at_the_time_limit_and_has_metrics(cli: Cli, tmp_path: Path
     with cli.start(
         "work", topic, "service:handle", "--group", topic, *options, directory=tmp_path
     ) as working:
-        assert _health(working)[0] == 200
+        assert health_of(working)[0] == 200
         while b"time limit of 0.1 s" not in (line := working.stderr.readline()):
             assert line, "it has ended"
         with urllib.request.urlopen(f"{working.address}metrics", timeout=60) as answer:
             assert b"millpond_client" in answer.read()
-        assert _health(working)[0] == 200
+        assert health_of(working)[0] == 200
         working.send_signal(signal.SIGTERM)
         assert working.wait(timeout=60) == 143
 

@@ -14,6 +14,7 @@ from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.subscription import Offsets, Stop
 from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
 from millpond.wire.errors import MillpondError
 from millpond.wire.records.record import Record, TopicPartition
@@ -30,6 +31,7 @@ class GroupReader(Protocol):
     _group: str
     _is_run_stopping: Callable[[], bool] | None
     _member: Member
+    _membership: Membership
     _now: Callable[[], float]
     _reading_task: ReadingTask
     _ready: asyncio.Event

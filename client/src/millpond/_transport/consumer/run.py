@@ -92,7 +92,7 @@ class Run:
         self._error: Exception | None = None
         """With `stop`: the error of a record that has outlasted the run."""
 
-    async def in_asyncio(self) -> None:
+    async def in_asyncio(self, grace_s: float = GRACE_SECONDS) -> None:
         """Run for the asyncio client."""
         loop = asyncio.get_running_loop()
         with on_sigterm(self.stop, loop):
@@ -105,7 +105,7 @@ class Run:
                 await asyncio.shield(running)
             except asyncio.CancelledError:
                 self.stop()
-                await asyncio.wait([running], timeout=GRACE_SECONDS)
+                await asyncio.wait([running], timeout=grace_s)
                 raise
 
     def _start_thread(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
@@ -140,6 +140,14 @@ class Run:
         self._consumer._interrupt()
         with suppress(RuntimeError):  # the loop is closed
             self._consumer._connection.loop.call_soon_threadsafe(self._consumer._ready.set)
+
+    def health_problems(self) -> list[str]:
+        """Describe what blocks the whole run, which a failing record does not. Any thread may call this."""
+        consumer = self._consumer
+        if not consumer._is_fenced():
+            return []
+        reason = consumer._membership.last_error or "the event loop is blocked, or no broker responds"
+        return [f"the session in group {consumer._group!r} has expired: {reason}"]
 
     # --- where the handler runs -------------------------------------------------------------------------
 

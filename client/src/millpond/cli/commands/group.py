@@ -1,26 +1,34 @@
-"""`millpond group`: list, describe, reset and delete consumer groups."""
+"""`millpond group`: run, inspect, repair and delete consumer groups."""
 
 from __future__ import annotations
 
+import shlex
 import sys
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from millpond.cli.app import CommandGroup
+from millpond.cli.group_run import run
 from millpond.cli.hints import here
+from millpond.cli.job_text import time_text
 from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.readers import measure
-from millpond.cli.session import CommonOptions, common, with_client
+from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, common_with, with_client
 from millpond.cli.values import TIMES, check_not_future, position
 from millpond.errors import InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
-    from millpond.admin.groups import GroupDescription, GroupListing, HeldUp, _Reset
+    from millpond.admin.groups import GroupDescription, GroupListing, GroupOffset, HeldUp, _Reset
     from millpond.client import Client
+
+_common_with_wait = common_with(
+    "How many seconds to wait for the cluster, and for the members to finish their current calls."
+    f"  [default: {TIMEOUT_SECONDS:g}, and until the group removes a member that hangs]"
+)
 
 
 class GroupGroup(CommandGroup):
@@ -31,13 +39,17 @@ class GroupGroup(CommandGroup):
 
 @click.group("group", cls=GroupGroup)
 def command() -> None:
-    """List, describe, reset and delete consumer groups.
+    """Run, inspect, repair and delete consumer groups.
 
     Examples:
       millpond group ls
       millpond group describe billing
+      millpond group skip billing --topic orders --partition 0 --offset 41
       millpond group reset-offsets billing --topic orders --to -1h --dry-run
     """
+
+
+command.add_command(run)
 
 
 @command.command("list")
@@ -76,8 +88,8 @@ def describe(common: CommonOptions, group: str) -> None:
 
     COMMITTED is the offset of the next record the group will read. Lag is shown as the number of unread
     records and the age of the first one in seconds. A member is considered stuck if it is alive but has not
-    committed for a minute while its lag grows. Partitions where an open transaction blocks the group are
-    listed below the table.
+    committed for a minute while its lag grows. Below the table are the records on which members have failed,
+    the skipped records, and the open transactions that block the group.
 
     Examples:
       millpond group describe billing
@@ -116,10 +128,112 @@ def describe(common: CommonOptions, group: str) -> None:
     for each in found.offsets:
         if each.held_up is not None:
             print(f"{each.topic}-{each.partition} is held up {_describe_blocking_transaction(each.held_up)}")
+        _print_failure_and_skips(group, each)
+    if found.state == "paused":
+        print(printable(here(f"to resume the group: millpond group resume {shlex.quote(group)}{{b}}")))
     if found.members:
         print()
         members = [(it.id[:8], it.host, it.pid, it.address, len(it.partitions)) for it in found.members]
         print_table(("MEMBER", "HOST", "PID", "ADDRESS", "PARTITIONS"), members)
+
+
+def _print_failure_and_skips(group: str, offset: GroupOffset) -> None:
+    from millpond._core.consumer.remedies import skip_command  # noqa: PLC0415 - `--help` does not need it
+    from millpond.wire.records.record import TopicPartition  # noqa: PLC0415 - likewise
+
+    key = TopicPartition(offset.topic, offset.partition)
+    if (failure := offset.failure) is not None:
+        since = time_text(datetime.fromtimestamp(failure.since / 1000, UTC))
+        error = ": ".join(filter(None, (failure.error_type, failure.message)))
+        print(
+            printable(f"{key.topic}-{key.partition} fails at offset {failure.offset} since {since}: {error}")
+        )
+        print(printable(f"  to skip that record: {skip_command(group, key, failure.offset)}{here('{b}')}"))
+    if offset.skipped:
+        print(f"{key.topic}-{key.partition} skips offsets: {', '.join(map(str, offset.skipped))}")
+
+
+def _waiting(common: CommonOptions) -> dict[str, Any]:
+    """Return the options with which a change waits for the members, and names them."""
+
+    def progress(members: list[str]) -> None:
+        say(printable(f"millpond: waiting for the current call of {', '.join(members)}"))
+
+    return {"progress": progress, "timeout": common.timeout}
+
+
+def _record_options(function: Any) -> Any:
+    topic = click.option("--topic", required=True, help="The record's topic.")
+    partition = click.option("--partition", required=True, type=click.IntRange(min=0), help="Its partition.")
+    offset = click.option("--offset", required=True, type=click.IntRange(min=0), help="Its offset.")
+    return topic(partition(offset(function)))
+
+
+def _print_change(common: CommonOptions, text: str, **fields: object) -> None:
+    if common.as_objects:
+        common.print_object(fields)
+    else:
+        print(printable(text.format(**fields)))
+
+
+@command.command("skip")
+@click.argument("group")
+@_record_options
+@_common_with_wait
+def skip(common: CommonOptions, group: str, **record: Any) -> None:
+    """Have GROUP leave out one record, now and after any reset.
+
+    No other record is skipped, and the members keep running. `describe` lists the group's skips.
+
+    Examples:
+      millpond group skip billing --topic orders --partition 0 --offset 41
+    """
+    with_client(common, lambda client: client.admin.skip_record(group, **record, **_waiting(common)))
+    text = "group {group} skips {topic}-{partition} offset {offset}"
+    _print_change(common, text, group=group, **record, skipped=True)
+
+
+@command.command("unskip")
+@click.argument("group")
+@_record_options
+@_common_with_wait
+def unskip(common: CommonOptions, group: str, **record: Any) -> None:
+    """Remove a skip from GROUP. If the group has passed the record, it gets it only after a reset.
+
+    Examples:
+      millpond group unskip billing --topic orders --partition 0 --offset 41
+    """
+    with_client(common, lambda client: client.admin.unskip_record(group, **record, **_waiting(common)))
+    text = "group {group} no longer skips {topic}-{partition} offset {offset}"
+    _print_change(common, text, group=group, **record, skipped=False)
+
+
+@command.command("pause")
+@click.argument("group")
+@_common_with_wait
+def pause(common: CommonOptions, group: str) -> None:
+    """Stop delivering records to the members of GROUP, which keep running.
+
+    Once the command returns, no member is processing a record.
+
+    Examples:
+      millpond group pause billing
+    """
+    with_client(common, lambda client: client.admin.pause_group(group, **_waiting(common)))
+    _print_change(common, "paused group {group}", group=group, paused=True)
+
+
+@command.command("resume")
+@click.argument("group")
+@common
+def resume(common: CommonOptions, group: str) -> None:
+    """Resume GROUP after a pause.
+
+    Examples:
+      millpond group resume billing
+    """
+    with_client(common, lambda client: client.admin.resume_group(group))
+    _print_change(common, "resumed group {group}", group=group, paused=False)
 
 
 def _describe_blocking_transaction(held_up: HeldUp) -> str:
@@ -142,11 +256,9 @@ def _describe_blocking_transaction(held_up: HeldUp) -> str:
     help="Position to resume from.",
 )
 @click.option("--shift", type=int, metavar="N", help="Shift offsets forward by N records, or back with -N.")
-@click.option(
-    "--dry-run", is_flag=True, help="Print the offsets without changing them. Members may be running."
-)
+@click.option("--dry-run", is_flag=True, help="Print the offsets without changing them.")
 @click.option("--yes", is_flag=True, help="Skip the interactive confirmation prompt.")
-@common
+@_common_with_wait
 def reset_offsets(
     common: CommonOptions,
     group: str,
@@ -158,7 +270,9 @@ def reset_offsets(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Reset the offsets of GROUP to replay or skip records. Stop its members first.
+    """Reset the offsets of GROUP to replay or skip records.
+
+    Running members finish their current calls, and then continue at the new offsets.
 
     Prints the old and new offsets. Out-of-range offsets are clamped to the beginning or end of the log.
     Future times are rejected, as are offsets past the end that look like timestamps. In a terminal, the
@@ -178,7 +292,13 @@ def reset_offsets(
 
         try:
             reset = await client.admin._reset(  # noqa: SLF001 - the public call returns only the new offsets
-                group, topic, to=to, shift=shift, partitions=partition or None, dry_run=dry_run
+                group,
+                topic,
+                to=to,
+                shift=shift,
+                partitions=partition or None,
+                dry_run=dry_run,
+                **_waiting(common),
             )
         except InvalidRequest:
             if any(queue.group == group for queue in await client.admin.list_queues(topic)):
@@ -240,7 +360,4 @@ def delete(common: CommonOptions, group: str) -> None:
         await client.admin.delete_group(group)
 
     with_client(common, work)
-    if common.as_objects:
-        common.print_object({"group": group, "deleted": True})
-    else:
-        print(f"deleted group {printable(group)}")
+    _print_change(common, "deleted group {group}", group=group, deleted=True)

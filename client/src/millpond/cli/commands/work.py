@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from millpond.cli.app import Command
-from millpond.cli.importing import import_named
-from millpond.cli.liveness import answering
+from millpond.cli.handlers import (
+    check_handler_usage,
+    decoding_options,
+    deserializers,
+    import_function,
+    probes,
+)
 from millpond.cli.output import say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
-from millpond.cli.terminal import lift_guard
 from millpond.cli.values import Seconds, retries_of, worker_options
 
 if TYPE_CHECKING:
     from millpond import Client
-
-_BUILT_IN_TYPES: Final = {kind.__name__: kind for kind in (str, bytes, int, float, bool, dict, list)}
 
 
 @click.command("work", cls=Command)
@@ -86,15 +86,7 @@ _BUILT_IN_TYPES: Final = {kind.__name__: kind for kind in (str, bytes, int, floa
     metavar="N",
     help="Group-wide rate limit, in messages per second.",
 )
-@click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
-@click.option(
-    "--type",
-    "value_type",
-    metavar="TYPE",
-    help="Decode values as this type: a built-in such as str or dict, or MODULE:NAME for a class or an"
-    " alias such as `Event = Paid | Shipped`. Values that do not match are dead-lettered.",
-)
-@click.option("--key-type", metavar="TYPE", help="Decode keys as this type; see --type.")
+@decoding_options("are dead-lettered")
 @click.option(
     "--follow/--no-follow",
     default=True,
@@ -141,11 +133,9 @@ def command(
       millpond work orders billing:add --group billing --json --order key
       millpond work orders billing:add --group billing --type shop:Order --key-type str
     """
-    if is_json and value_type is not None:
-        raise click.UsageError("use either --json or --type")
-    named = [None if each is None else _import_function(each) for each in (function, on_start, around)]
+    named = [None if each is None else import_function(each) for each in (function, on_start, around)]
     log_beside_program(log_level, logs_jobs=log_jobs)
-    _check_handler_usage(named[0])
+    check_handler_usage(named[0])
     running: dict[str, Any] = {"on_start": named[1], "around": named[2], "log_jobs": log_jobs}
     handler: Any = named[0]
     options["concurrency"] = (options["concurrency"] or 1) * (processes or 1)
@@ -160,34 +150,16 @@ def command(
             "around": around and _FunctionByName(around),
         }
     options |= {"retries": retries, "stop": None if follow else "end"}
-    if is_json:
-        options["value_deserializer"] = json.loads
-    if value_type is not None:
-        options["value_deserializer"] = _import_type(value_type, "--type")
-    if key_type is not None:
-        options["key_deserializer"] = _import_type(key_type, "--key-type")
+    options |= deserializers(value_type, key_type, is_json=is_json)
 
     async def work(client: Client) -> None:
         async with client.worker(*topics, group=group, **options) as worker:
             say(f"working on {', '.join(topics)} as group {group}; Ctrl-C ends it")
-            with (
-                answering(*http, worker.troubles, lambda: client.stats().prometheus())
-                if http
-                else nullcontext()
-            ):
+            with probes(http, client, worker.troubles):
                 await worker.run(handler, grace, **running)
 
     with_client(common, work, has_program=True)
     return 0
-
-
-def _check_handler_usage(handler: Any) -> None:
-    from millpond._runner.job import check_handler  # noqa: PLC0415 - --help does not need it
-
-    try:
-        check_handler(handler)
-    except TypeError as error:
-        raise click.UsageError(str(error)) from None
 
 
 class _FunctionByName:
@@ -199,10 +171,10 @@ class _FunctionByName:
         self.text = text
 
     def __call__(self, *given: Any) -> Any:
-        return _import_function(self.text)(*given)
+        return import_function(self.text)(*given)
 
     def __reduce__(self) -> tuple[Callable[[str], Any], tuple[str]]:
-        return _import_function, (self.text,)
+        return import_function, (self.text,)
 
 
 @dataclass(frozen=True)
@@ -214,34 +186,6 @@ class _ProcessInitializer:
     logs_jobs: bool
 
     def __call__(self) -> Any:
-        hook = None if self.on_start is None else _import_function(self.on_start)
+        hook = None if self.on_start is None else import_function(self.on_start)
         log_beside_program(self.log_level, logs_jobs=self.logs_jobs)
         return None if hook is None else hook()
-
-
-def _import_type(text: str, flag: str) -> Any:
-    from millpond._serde.serdes import decode_with  # noqa: PLC0415 - --help does not need it
-
-    if text in _BUILT_IN_TYPES:
-        return _BUILT_IN_TYPES[text]
-    module, _, name = text.partition(":")
-    if not (module and name):
-        raise click.UsageError(f"{flag} takes {', '.join(_BUILT_IN_TYPES)} or MODULE:NAME, not {text!r}")
-    found = import_named(module, name)
-    try:
-        decode_with(found, flag)
-    except (TypeError, NameError) as error:
-        raise click.UsageError(f"{text} cannot be used as a type: {error}") from None
-    return found
-
-
-def _import_function(function: str) -> Callable[..., Any]:
-    module, _, name = function.partition(":")
-    if not (module and name):
-        raise click.UsageError(f"{function!r} is not of the form MODULE:FUNCTION")
-    lift_guard()
-    found = import_named(module, name)
-    if not callable(found):
-        raise click.UsageError(f"{function} is not a function")
-    called: Callable[..., Any] = found
-    return called
