@@ -56,7 +56,11 @@ if TYPE_CHECKING:
     grace="Time allowed for the current call to finish after Ctrl-C or SIGTERM.  [default: 25]",
     log_level="Log level (debug, info, warning or error).  [default: warning]",
 )
-@click.option("--follow/--no-follow", default=True, help="With --no-follow, exit at the topics' current end.")
+@click.option(
+    "--follow/--no-follow",
+    default=True,
+    help="With --no-follow, exit at the topics' current end, or fail once a record is stuck for two minutes.",
+)
 @common
 def run(common: CommonOptions, group: str, function: str, *, topics: tuple[str, ...], **given: Any) -> None:
     """Call a Python function for each record, as a member of GROUP.
@@ -106,4 +110,5 @@ async def _run(member: Run) -> None:
     except Exception as error:  # with --no-follow, that of a record, whose traceback is logged already
         if error is not member._error:
             raise
-        raise click.ClickException(printable(f"{type(error).__name__}: {error.__notes__[-1]}")) from None
+        text = f"a record keeps failing with {error!r}; `millpond group describe` names it"
+        raise click.ClickException(printable(text)) from None
