@@ -61,6 +61,7 @@ type cursor struct {
 	wasRead    bool     // a record was returned since the last mark
 	marked     position // what is to be committed
 	committed  position
+	resetID    uint64 // the group's latest reset when the cursor was placed
 	link       *fetchLink
 	handle     uint32
 	isSuspect  bool // a batch at this offset was damaged once

@@ -291,6 +291,59 @@ func TestADroppedMemberContinuesBehindWhatItHadFinished(t *testing.T) {
 	s.ok(member.Commit(s.ctx))
 }
 
+func TestADroppedMemberFollowsAResetToItsCommittedOffset(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(6)...)
+	member := s.consumer(InGroup(s.name), SessionTimeout(time.Second))
+	s.read(member, 3)
+	func() {
+		member.mu.Lock()
+		defer member.mu.Unlock()
+		s.python("client.admin.reset_offsets(topic, topic, to=0)") // it returns once the member is dropped
+	}()
+	equal(t, s.read(member, 1), []string{"0"})
+}
+
+// repair starts an operator's call, and returns once the member, which has a record in hand, has heard of it.
+func (s *scene) repair(member *Consumer, call string) (done <-chan string) {
+	ended := make(chan string, 1)
+	go func() { ended <- s.python("client.admin." + call) }()
+	for isRevoked := false; !isRevoked; time.Sleep(time.Millisecond) {
+		s.ok(s.ctx.Err())
+		member.mu.Lock()
+		isRevoked = member.inHand.isRevoked
+		member.mu.Unlock()
+	}
+	return ended
+}
+
+func TestAMemberFollowsResetsAndAPauseWhateverItCommitsLate(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.send(numbers(20)...)
+	for group, options := range map[string][]ConsumerOption{"a": nil, "m": {ManualCommit()}} {
+		member := s.consumer(append(options, InGroup(s.name+group))...)
+		name := "topic + '" + group + "'"
+		s.read(member, 5)
+		for _, offset := range []string{"15", "2"} {
+			done := s.repair(member, "reset_offsets("+name+", topic, to="+offset+")")
+			s.ok(member.Commit(s.ctx))
+			next(s, done)
+			equal(t, s.read(member, 1), []string{offset})
+		}
+		done := s.repair(member, "pause_group("+name+")")
+		s.ok(member.Commit(s.ctx))
+		next(s, done)
+		briefly, cancel := context.WithTimeout(s.ctx, 200*time.Millisecond)
+		s.is(errOf(member.Next(briefly)), context.DeadlineExceeded)
+		cancel()
+		equal(t, s.python(
+			"try: client.admin.skip_record("+name+", topic, partition=0, offset=3)",
+			"except millpond.errors.InvalidRequest: print('rejected')",
+			"client.admin.resume_group("+name+")"), "rejected")
+		equal(t, s.read(member, 1), []string{"3"})
+	}
+}
+
 func TestACommitTellsOfRecordsThatWentToAnotherMember(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	s.send(numbers(6)...)

@@ -343,6 +343,7 @@ func (m *member) place() *Error {
 	ctx, cancel := context.WithTimeout(m.ctx, min(m.session/3, pingInterval)) // heartbeats wait meanwhile
 	defer cancel()
 	for _, c := range unplaced {
+		c.resetID = response.GetOffsets().GetResetId()
 		var err error
 		if offset := stored[c.id]; offset != nil {
 			err = m.placeAtCommitted(ctx, c, offset)
@@ -394,11 +395,11 @@ func (m *member) placeAtStart(ctx context.Context, c *cursor) (err error) {
 }
 
 // resume continues where the member was when the group dropped it, unless another has committed since (rule
-// G7).
+// G7), or the group was reset (rule G13).
 func (m *member) resume(c *cursor) {
 	old := m.dropped[c.id]
 	delete(m.dropped, c.id)
-	if old == nil || (c.committed != old.committed && c.committed != old.marked) {
+	if old == nil || old.resetID != c.resetID || (c.committed != old.committed && c.committed != old.marked) {
 		return
 	}
 	c.position, c.marked, c.wasRead = old.position, m.finished(old), old.wasRead

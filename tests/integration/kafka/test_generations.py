@@ -9,6 +9,7 @@ import pytest
 from confluent_kafka import Consumer
 from kio.schema.errors import ErrorCode
 
+import millpond.sync
 from millpond import TopicPartition
 from millpond.testing import LocalCluster
 from millpond_gateway.kafka.groups.protocol import encode_assignment
@@ -93,3 +94,31 @@ def test_an_unknown_member_cannot_commit_in_a_group_of_the_consumer_protocol(kaf
             topics=offsets(8, 8, "OffsetCommit", name),
         )
     assert answer.topics[0].partitions[0].error_code is ErrorCode.unknown_member_id
+
+
+@pytest.mark.parametrize("is_followed", [True, False])
+def test_a_member_commits_at_the_next_gateway_only_if_it_has_followed_the_latest_reset(
+    kafka, name, is_followed
+):
+    """Rule G13."""
+    kafka.create_topics(name, partitions=1)
+    with millpond.sync.connect(kafka.cluster.bootstrap) as ours:
+        with ours.consumer(name, group=name):
+            pass
+        ours.admin.reset_offsets(name, name, to=0)
+        with RawClient(kafka.address) as client:
+            who = join(client, name)
+        kafka.restart_gateway()
+        if not is_followed:
+            ours.admin.reset_offsets(name, name, to=0)
+    with RawClient(kafka.address) as client:
+        answer = client.ask(
+            *(8, 8, "OffsetCommit"),
+            group_id=name,
+            member_id=who["member_id"],
+            generation_id_or_member_epoch=who["generation_id"],
+            topics=offsets(8, 8, "OffsetCommit", name),
+        )
+        assert (answer.topics[0].partitions[0].error_code is OK) == is_followed
+        fetched = client.ask(9, 7, "OffsetFetch", group_id=name, topics=None, require_stable=True)
+        assert fetched.topics[0].partitions[0].committed_offset == is_followed

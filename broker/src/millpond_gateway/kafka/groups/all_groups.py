@@ -111,7 +111,9 @@ class AllGroups:
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
             store = partial(self._generations.store, name)
-            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty, self._warn, store)
+            load = partial(self._generations.reset_id, name)
+            group = Group(name, open_delegate, self._on_group_empty, self._warn, store, load_reset_id=load)
+            self._groups[name] = group
         elif group is None:
             self._warn(f"Kafka group {name[:250]!r} has to wait: its credential has {GROUPS_MAX} groups here")
         return group

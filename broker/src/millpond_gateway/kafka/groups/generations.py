@@ -2,7 +2,7 @@
 
 A member that comes from another gateway may commit offsets in a transaction only if no later generation has
 taken its partitions. So each generation is stored before its members hear of it, and the next gateway looks
-returning members up in it.
+returning members up in it. A generation also has the ID of the latest reset that its members have followed.
 
 Losing a stored generation is safe: a member that is not found just has to join again. Names and ids are
 stored as digests, since they can be long, and since the topic can be read by others than the group's members.
@@ -55,13 +55,14 @@ class Generations:
         """
         self._table: Any = None
 
-    async def store(self, group: str, generation: int, member_ids: Iterable[str]) -> bool:
+    async def store(self, group: str, generation: int, member_ids: Iterable[str], reset_id: int) -> bool:
         """Store a generation, and return whether its members may hear of it.
 
         They may even after an error, unless that error is retriable and an earlier generation is still
         stored. The next gateway would take that earlier generation for the latest.
         """
-        value = json.dumps({"generation": generation, "members": [*map(_digest, member_ids)]}).encode()
+        members = [*map(_digest, member_ids)]
+        value = json.dumps({"generation": generation, "members": members, "reset_id": reset_id}).encode()
         try:
             async with self._opened() as table:
                 await table.set(_key(group), value)
@@ -86,9 +87,7 @@ class Generations:
     async def includes(self, group: str, generation: int, member_id: str) -> bool:
         """Whether this is the group's latest generation and has this member. Raises only retriable errors."""
         try:
-            async with self._opened() as table:
-                await read_to_end(table)
-                found = json.loads(table[_key(group)])
+            found = await self._latest(group)
             return found["generation"] == generation and _digest(member_id) in found["members"]
         except MillpondError as error:
             if error.retriable:
@@ -96,6 +95,18 @@ class Generations:
             return False
         except (KeyError, TypeError, ValueError):  # no generation is stored, or its format is unknown
             return False
+
+    async def reset_id(self, group: str) -> int:
+        """Return the latest reset that the group's members are known to have followed, or 0."""
+        try:
+            return int((await self._latest(group))["reset_id"])
+        except (MillpondError, KeyError, TypeError, ValueError):
+            return 0
+
+    async def _latest(self, group: str) -> Any:
+        async with self._opened() as table:
+            await read_to_end(table)
+            return json.loads(table[_key(group)])
 
     @asynccontextmanager
     async def _opened(self) -> AsyncIterator[Any]:

@@ -8,11 +8,12 @@ whole group is a single member, the delegate. The invariants rest on the partiti
   partitions, so that every partition is read, and none is read twice.
 - Offsets are committed by the delegate. Brokers refuse offsets of partitions that it no longer holds, so a
   gateway that was out of touch cannot overwrite the commits of its successor.
-- A partition that brokers have revoked is released once no member says that it still reads it.
+- A partition that brokers have revoked is released once no member says that it still reads it. If it comes
+  back, as after a reset, commits in it have no effect until a member is assigned it again (rule G13).
 
 A gateway that has just started, or has got the group from another gateway, lets the *returning* members
 commit what they have read, and then join again. For a commit in a transaction, they have to be in the stored
-generation (see `generations`).
+generation (see `generations`). If the group was reset since then, they lose their partitions instead.
 
 `all_groups` creates the groups. `handlers`, `offsets` and `transactions.handlers` pass them the requests.
 """
@@ -70,6 +71,7 @@ class Delegate(Protocol):
     """The part of `millpond.gateways.GroupDelegate` that a group uses."""
 
     is_fenced: bool
+    reset_id: int | None
 
     @property
     def failure(self) -> MillpondError | None: ...
@@ -101,8 +103,8 @@ class Delegate(Protocol):
 
 OpenDelegate = Callable[[Callable[[], None]], Awaitable[Delegate]]
 """Joins the brokers' group. Its argument is called whenever the delegate's state changes."""
-StoreGeneration = Callable[[int, Collection[str]], Awaitable[bool]]
-"""Stores a generation's number and member ids, and returns whether its members may hear of it."""
+StoreGeneration = Callable[[int, Collection[str], int], Awaitable[bool]]
+"""Stores a generation's number, member ids and reset ID, and returns whether its members may hear of it."""
 
 
 def code_of(error: MillpondError) -> Code:
@@ -128,6 +130,8 @@ class Group:
         on_empty: Callable[[Group], None],
         warn: Callable[[str], None],
         store_generation: StoreGeneration,
+        *,
+        load_reset_id: Callable[[], Awaitable[int]],
     ) -> None:
         self.name: Final = name
         self.machine: Final = GroupMachine(lambda: uuid.uuid4().hex, protocol.is_same_subscription)
@@ -139,8 +143,13 @@ class Group:
         self._warn = warn
         self._store_generation = store_generation
         self._storing = asyncio.Lock()
-        self._stored: tuple[int, tuple[str, ...]] = (0, ())
-        """The number and member ids of the latest generation that was stored."""
+        self._stored: tuple[int, tuple[str, ...], int] = (0, (), 0)
+        """The number, member ids and reset ID of the latest generation that was stored."""
+        self._load_reset_id = load_reset_id
+        self._former_reset_id: int | None = None
+        """The latest reset that returning members have followed at their former gateway, if loaded."""
+        self._reset_id = 0
+        """The latest reset that all members have followed."""
         self._opening = asyncio.Lock()
         self._loop: Final = asyncio.get_running_loop()
         self._moved = asyncio.Event()
@@ -160,6 +169,10 @@ class Group:
         """
         self._read: frozenset[TopicPartition] = frozenset()
         """The partitions that members may be reading."""
+        self._given_up: frozenset[TopicPartition] = frozenset()
+        """The partitions that were released, and that no member has been assigned since."""
+        self._sent: dict[str, frozenset[TopicPartition]] = {}
+        """The latest assignment that each member was sent."""
         self._withheld: frozenset[TopicPartition] = frozenset()
         """The partitions that the leader assigned but the delegate did not hold."""
         self._guests_until = 0.0
@@ -197,21 +210,24 @@ class Group:
                 )
             self.machine.join(waiter, request, self._loop.time())
             joined = cast(JoinResult, await self._wait_for_answer(waiter))
-            if joined.code is Code.NONE and not await self._ensure_stored(joined):
+            if joined.code is Code.NONE and not await self._ensure_stored(
+                joined.generation, joined.member_id
+            ):
                 return JoinResult(Code.COORDINATOR_NOT_AVAILABLE, joined.member_id)
             return joined
 
-    async def _ensure_stored(self, joined: JoinResult) -> bool:
+    async def _ensure_stored(self, generation: int, member_id: str) -> bool:
         """Store the generation that a member has joined. One write serves all members of that generation.
         Returns False if the member must not hear of the generation, because the write has failed.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(COMMIT_SECONDS), self._storing:
-                if self.is_closed or joined.generation != self.machine.generation:
+                if self.is_closed or generation != self.machine.generation:
                     return True  # the member's SyncGroup will be refused
-                if self._stored[0] == joined.generation and joined.member_id in self._stored[1]:
+                its_number, its_members, its_reset_id = self._stored
+                if (its_number, its_reset_id) == (generation, self._reset_id) and member_id in its_members:
                     return True
-                latest = joined.generation, tuple(self.machine.members)
+                latest = generation, tuple(self.machine.members), self._reset_id
                 if await self._store_generation(*latest):
                     self._stored = latest
                     return True
@@ -230,25 +246,49 @@ class Group:
         """Handle SyncGroup. Returns once the leader has sent the assignment."""
         if self._is_assigning(request):
             await self._claim_assigned(request.assignments.values())
+            if self._stored[2] != self._reset_id:  # if this fails, a later gateway only dismisses the members
+                await self._ensure_stored(request.generation, request.member_id)
         waiter = self._loop.create_future()
         withheld = frozenset[TopicPartition]()
         is_assigning = self._is_assigning(request)  # another rebalance may have begun meanwhile
         if is_assigning and self.delegate is not None:
-            assignments, withheld = protocol.restrict_assignments(request.assignments, self.delegate.held)
+            allowed = self.delegate.held - self._remembered
+            assignments, withheld = protocol.restrict_assignments(request.assignments, allowed)
             request = request._replace(assignments=assignments)
             if withheld and self.machine.protocol in ALL_OR_NOTHING:
                 self._log_withheld(withheld)
                 self.machine.rebalance(self._loop.time())
+                if withheld & self._read & self.delegate.revoked:  # they would keep these in each rebalance
+                    self._dismiss_readers(Code.UNKNOWN_MEMBER_ID)
+                    self._on_delegate_changed()
         self.machine.sync(waiter, request, self._loop.time())
         if is_assigning and self.machine.state is State.STABLE:
             self._withheld = withheld
             self._read = self._read.union(*map(protocol.decode_assignment, request.assignments.values()))
+            self._given_up -= self._read
             if withheld:
                 self._log_withheld(withheld)
                 # Check again later: some may be of a topic that this gateway has not heard of yet.
                 self._loop.call_later(HOLD_SECONDS, self._on_delegate_changed)
             self._on_delegate_changed()  # the delegate may have gained partitions since
-        return cast(SyncResult, await self._wait_for_answer(waiter))
+        synced = cast(SyncResult, await self._wait_for_answer(waiter))
+        if synced.code is Code.NONE:
+            self._sent[request.member_id] = protocol.decode_assignment(synced.assignment)
+            if self._withheld:
+                self._on_delegate_changed()
+        return synced
+
+    @property
+    def _remembered(self) -> frozenset[TopicPartition]:
+        """The released partitions in which a member may still have its position.
+
+        Some clients, such as kafka-python, ask for the committed offset only in partitions that their last
+        assignment lacked. So these are withheld for one generation.
+        """
+        if not self._given_up or self.machine.protocol in ALL_OR_NOTHING:
+            return frozenset()
+        present = (member.id for member in self.machine.members.values() if member.has_joined)
+        return self._given_up & frozenset[TopicPartition]().union(*(self._sent.get(it, ()) for it in present))
 
     def _is_assigning(self, request: Sync) -> bool:
         """Whether this is the leader's SyncGroup with the assignment that the members are waiting for."""
@@ -270,8 +310,8 @@ class Group:
         some = ", ".join(f"{topic}-{number}" for topic, number in sorted(withheld)[:LOGGED_PARTITIONS_MAX])
         self._warn(
             f"Kafka group {self.name[:250]!r} does not get {len(withheld)} of the partitions that its leader"
-            " assigned, because they do not exist, or belong to consumers of the SDK, of another gateway or"
-            f" with other credentials: {some}"
+            " assigned, because the group is paused or being reset, or they do not exist, or belong to"
+            f" consumers of the SDK, of another gateway or with other credentials: {some}"
         )
 
     async def _wait_for_answer(
@@ -321,6 +361,8 @@ class Group:
             newer = {
                 key: at for key, at in offsets.items() if key not in known or at.offset > known[key].offset
             }
+            if self._was_reset_meanwhile:
+                return offsets.keys()
             return await delegate.commit(newer, timeout=COMMIT_SECONDS)
 
     async def commit_returning_in_transaction(
@@ -338,7 +380,8 @@ class Group:
         with self._in_use():
             self.machine.extend_pending(member_id, self._loop.time() + RETURN_SECONDS + COMMIT_SECONDS)
             delegate = await self._wait_for_partitions(offsets, RETURN_SECONDS)
-            if delegate is None or not delegate.is_whole({key.topic for key in offsets}):
+            topics = {key.topic for key in offsets}
+            if delegate is None or self._was_reset_meanwhile or not delegate.is_whole(topics):
                 return offsets.keys()
             refused = await self.commit_in_transaction(offsets, name)
             return refused if self.machine.is_returning(member_id, generation) else offsets.keys()
@@ -353,6 +396,8 @@ class Group:
         for these offsets.
         """
         assert self.delegate is not None, "it was checked"
+        if self._late(offsets):
+            return offsets.keys()
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
 
@@ -400,7 +445,21 @@ class Group:
     async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
         """Commit offsets, and return the partitions that were refused because the delegate has lost them."""
         assert self.delegate is not None, "it was checked"
-        return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
+        late = self._late(offsets)
+        in_time = {key: at for key, at in offsets.items() if key not in late}
+        return await self.delegate.commit(in_time, timeout=COMMIT_SECONDS)
+
+    def _late(self, partitions: Iterable[TopicPartition]) -> frozenset[TopicPartition]:
+        """Return the partitions that the delegate holds again, but members have only read before that."""
+        given_up = self._given_up.intersection(partitions)
+        return given_up & self.delegate.held if given_up and self.delegate is not None else frozenset()
+
+    @property
+    def _was_reset_meanwhile(self) -> bool:
+        """Whether the group has had a reset that its members have not followed at their former gateway."""
+        if self._former_reset_id is None or self.delegate is None:
+            return False
+        return self.delegate.reset_id not in (None, self._former_reset_id)
 
     # --- the delegate -----------------------------------------------------------------------------------
 
@@ -414,6 +473,9 @@ class Group:
                     if isinstance(error, MillpondError):
                         raise
                     raise BrokerNotReady(reason=f"group {self.name!r} cannot be joined now") from error
+            if self.machine.is_taking_over and self._former_reset_id is None:
+                self._reset_id = self._former_reset_id = await self._load_reset_id()
+                self._on_delegate_changed()
 
     def _subscribe(self, topics: frozenset[str]) -> None:
         """Subscribe the delegate to these topics, and delay the rebalance until it holds their partitions."""
@@ -440,11 +502,14 @@ class Group:
                 why = delegate.failure or "this gateway was out of touch with the brokers for too long"
                 self._warn(f"the members of Kafka group {self.name[:250]!r} lose their partitions: {why}")
             delegate.is_fenced = False
-            self._read = self._withheld = frozenset()
-            self.machine.dismiss(code)
+            self._dismiss_readers(code)
+        elif self.machine.is_taking_over and self._was_reset_meanwhile:
+            self._dismiss_readers(Code.UNKNOWN_MEMBER_ID)
         if revoked := delegate.revoked:
             self._release_revoked(delegate, revoked, now)
-        if self._withheld & delegate.held:
+        elif delegate.reset_id is not None:
+            self._reset_id = delegate.reset_id
+        if self._withheld & delegate.held and not self._withheld & self._remembered:
             self._withheld = frozenset()
             self.machine.rebalance(now)
         if delegate.is_whole(self._topics):
@@ -456,11 +521,18 @@ class Group:
             self._guests_until = 0.0
             self._report_if_empty()
 
+    def _dismiss_readers(self, code: Code) -> None:
+        """Make all members lose their partitions, without a commit. They then join again."""
+        self._read = self._withheld = frozenset()
+        self.machine.dismiss(code)
+        self._loop.call_soon(self._report_if_empty)
+
     def _release_revoked(self, delegate: Delegate, revoked: frozenset[TopicPartition], now: float) -> None:
         """Release the revoked partitions that no member reads. For the other revoked partitions, start a
         rebalance, in which the members give them up.
         """
         delegate.release(revoked - self._read)
+        self._given_up |= revoked - self._read
         wanted = revoked & self._read
         if not wanted:
             self.machine.set_rebalance_deadline(math.inf)
@@ -499,6 +571,7 @@ class Group:
 
     def _begin_generation(self) -> None:
         """Begin a generation: take the subscriptions and owned partitions from the members' joins."""
+        self._sent = {key: its for key, its in self._sent.items() if key in self.machine.members}
         if self.machine.protocol_type == protocol.CONSUMER:
             members = self.machine.members.values()
             said = [

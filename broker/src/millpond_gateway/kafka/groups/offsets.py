@@ -192,7 +192,7 @@ async def _commit_offsets(call: KafkaCall, client: millpond.Client, commits: Com
         if (member := groups.served.find(request.group_id, request.member_id)) is not None:
             if (code := member.check_commit(generation)) is not Code.NONE:
                 return commits.codes_with(ErrorCode(code))
-            fenced = await member.commit(commits.offsets)
+            fenced = await member.commit(commits.offsets, generation)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
         if generation >= 0 and groups.is_taking_over and is_kip848_member_id(request.member_id):
             # The member comes from another gateway, and can commit after its next heartbeat.

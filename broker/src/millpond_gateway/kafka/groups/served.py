@@ -13,8 +13,9 @@ A member's epoch is that of its delegate. What a client sends with an older epoc
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
@@ -176,6 +177,10 @@ class ServedMember:
         """The latest assignment that was sent to the member."""
         self.reads: frozenset[TopicPartition] = frozenset()
         """The partitions that the member may be reading."""
+        self.regained_in: dict[TopicPartition, float] = {}
+        """For each partition that the member has given up, the epoch in which it was sent it again, or
+        infinity.
+        """
         self.seen: tuple[frozenset[TopicPartition], ...] = ()
         """The delegate's held and revoked partitions at the last check."""
         self.revoked_at: float | None = None
@@ -187,17 +192,28 @@ class ServedMember:
             return Code.STALE_MEMBER_EPOCH
         return Code.NONE if epoch <= self.epoch else Code.STALE_MEMBER_EPOCH
 
-    async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
+    def _late(self, partitions: Iterable[TopicPartition], epoch: int) -> frozenset[TopicPartition]:
+        """Return the partitions that the delegate holds again, but the member did not in this epoch. A commit
+        in them would undo a reset (rule G13).
+        """
+        given_up = frozenset(key for key in partitions if epoch < self.regained_in.get(key, 0))
+        return given_up & self.delegate.held if given_up and self.delegate is not None else frozenset()
+
+    async def commit(
+        self, offsets: Mapping[TopicPartition, GroupOffset], epoch: int
+    ) -> Collection[TopicPartition]:
         """Commit offsets, and return the partitions that were refused because the member has lost them."""
         if self.delegate is None:
             return offsets.keys()
-        return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
+        late = self._late(offsets, epoch)
+        in_time = {key: at for key, at in offsets.items() if key not in late}
+        return await self.delegate.commit(in_time, timeout=COMMIT_SECONDS)
 
     async def commit_in_transaction(
-        self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
+        self, offsets: Mapping[TopicPartition, GroupOffset], epoch: int, name: TransactionName
     ) -> Collection[TopicPartition]:
         """Commit offsets in a transaction, for all partitions or none. Returns the refused partitions."""
-        if self.delegate is None:
+        if self.delegate is None or self._late(offsets, epoch):
             return offsets.keys()
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
@@ -217,6 +233,7 @@ class ServedMember:
         """Release the revoked partitions that the client is not reading."""
         if self.delegate is not None and (free := self.delegate.revoked - self.reads):
             self.delegate.release(free)
+            self.regained_in |= dict.fromkeys(free, math.inf)
 
 
 class ServedGroup:
@@ -397,9 +414,10 @@ class ServedGroup:
         # identify topics by id.
         is_news = held != member.told or member.delegate.epoch > member.epoch
         partitions = held if is_full or is_news else None
+        member.epoch = max(member.epoch, member.delegate.epoch)
+        member.regained_in |= dict.fromkeys((held - member.told) & member.regained_in.keys(), member.epoch)
         member.told = held
         member.reads |= held
-        member.epoch = max(member.epoch, member.delegate.epoch)
         is_moving = self._loop.time() < self._moving_until
         return HeartbeatReply(
             Code.NONE, member.id, member.epoch, MOVING_BEAT_SECONDS if is_moving else BEAT_SECONDS, partitions

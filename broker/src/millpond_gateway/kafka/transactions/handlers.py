@@ -221,7 +221,11 @@ async def _commit_in_transaction(call: KafkaCall, commits: Commits) -> Codes:
     if (served := groups.served.find(request.group_id, member[0])) is not None:
         code = served.check_commit(generation)
         if code is GroupCode.NONE:
-            fenced = await served.commit_in_transaction(commits.offsets, name) if commits.offsets else ()
+            fenced = (
+                await served.commit_in_transaction(commits.offsets, generation, name)
+                if commits.offsets
+                else ()
+            )
             return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
         return commits.codes_with(ErrorCode.illegal_generation)
     # A member that comes from another gateway can commit after its next heartbeat.

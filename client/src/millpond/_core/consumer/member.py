@@ -180,6 +180,7 @@ class StartReading(NamedTuple):
     skips: Mapping[Partition, Mapping[int, int]] = MappingProxyType({})
     reset: frozenset[Partition] = frozenset()
     """Partitions that this member has read before the group's latest reset (rule G13)."""
+    reset_id: int = 0
 
 
 class Revoke(NamedTuple):
@@ -571,7 +572,9 @@ class Member:
                     unmoved.add(partition)
         if starts:
             self.events.append(
-                StartReading(starts, frozenset(unmoved - reset), offsets.skips, frozenset(reset))
+                StartReading(
+                    starts, frozenset(unmoved - reset), offsets.skips, frozenset(reset), offsets.reset_id
+                )
             )
 
     def _revoke(self, partitions: Iterable[Partition]) -> None:

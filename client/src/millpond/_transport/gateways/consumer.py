@@ -90,6 +90,8 @@ class GroupDelegate(Openable):
         self.group: Final = group
         self.is_fenced = False
         """Set when the group drops this delegate; others may then read what it held. The caller clears it."""
+        self.reset_id: int | None = None
+        """The group's latest reset when the delegate last got partitions (rule G13). None before that."""
         self._connection: Final = connection
         self._on_change = on_change
         self._held: set[Partition] = set()
@@ -199,7 +201,8 @@ class GroupDelegate(Openable):
         """Update `_held` and `_revoked` from the member's new events, and call `on_change`."""
         while self._member.events:
             match self._member.events.popleft():
-                case StartReading(offsets=offsets):
+                case StartReading(offsets=offsets, reset_id=reset_id):
+                    self.reset_id = reset_id
                     self._held |= offsets.keys()
                     # An id that is known already wins: it is on the right of the `|`.
                     self._first_ids = {

@@ -12,6 +12,7 @@ from millpond_gateway.kafka.groups import group as g
 from millpond_gateway.kafka.groups import machine
 from millpond_gateway.kafka.groups.members import Code, Join, Protocol, State, Sync
 from millpond_gateway.kafka.groups.protocol import decode_assignment, encode_assignment
+from tests.support.waiting import until
 
 PARTITIONS = frozenset(TopicPartition("orders", number) for number in range(4))
 ONE, TWO, THREE, FOUR = sorted(PARTITIONS)
@@ -33,6 +34,7 @@ class Delegate:
         self.is_fenced = self.is_closed = False
         self.is_in_touch = True
         self.failure = None
+        self.reset_id = 0
         self.topics = frozenset()
         self.offsets = {}
 
@@ -114,13 +116,20 @@ class Setting:
         self.delegates = []
         self.ended = []
         self.logged = []
-        self.group = g.Group("billing", self.open, self.ended.append, self.logged.append, self.store)
+        self.group = g.Group(
+            "billing", self.open, self.ended.append, self.logged.append, self.store, load_reset_id=self.load
+        )
+        self.stored_reset_id = 0
         self.stored = []
         self.can_store = True
 
-    async def store(self, generation, member_ids):
+    async def store(self, generation, member_ids, reset_id):
+        self.stored_reset_id = reset_id
         self.stored += [(generation, set(member_ids))] * self.can_store
         return self.can_store
+
+    async def load(self):
+        return self.stored_reset_id
 
     async def open(self, on_change):
         if self.error is not None:
@@ -342,3 +351,44 @@ async def test_a_stream_processor_joins_again_until_it_can_get_its_whole_assignm
     setting.delegate.assign(*PARTITIONS)
     _, synced = await join_and_sync(member_id)
     assert decode_assignment(synced.assignment) == PARTITIONS
+
+
+# --- resets (rule G13) -----------------------------------------------------------------------------------
+
+
+async def test_a_commit_has_no_effect_between_a_partitions_return_and_its_assignment(setting):
+    member = Member(setting.group, "a")
+    await member.join()
+    setting.delegate.revoke(ONE)
+    await member.join()
+    setting.delegate.reset_id = 7
+    setting.delegate.assign(ONE)
+    assert not await setting.group.commit({ONE: GroupOffset(9), TWO: GroupOffset(9)})
+    assert setting.delegate.offsets.keys() == {TWO}
+    assert await setting.group.commit_in_transaction({ONE: GroupOffset(9)}, (1, 0))
+    await member.join()
+    assert not await setting.group.commit({ONE: GroupOffset(3)})
+    assert (setting.delegate.offsets[ONE].offset, setting.stored_reset_id) == (3, 7)
+
+
+async def test_members_that_take_no_partial_assignment_lose_a_revoked_partition(setting, monkeypatch):
+    monkeypatch.setattr(g, "ALL_OR_NOTHING", {"range"})
+    member = Member(setting.group, "a", is_cooperative=True)
+    await member.join()
+    setting.delegate.revoke(ONE)
+    assert await member.join() is Code.UNKNOWN_MEMBER_ID
+    assert setting.delegate.released == [ONE]
+
+
+async def test_each_member_is_sent_an_assignment_without_a_partition_that_comes_back(setting):
+    one, two = Member(setting.group, "a"), Member(setting.group, "b")
+    await one.join()
+    await asyncio.gather(two.join(), one.join())
+    setting.delegate.revoke(*PARTITIONS)
+    rejoining = asyncio.gather(one.join(), two.join())
+    await until(lambda: setting.delegate.released)
+    setting.delegate.assign(*PARTITIONS)
+    await rejoining
+    assert (one.reads | two.reads, one.heartbeat()) == (set(), Code.REBALANCE_IN_PROGRESS)
+    await asyncio.gather(one.join(), two.join())
+    assert (one.reads | two.reads, one.heartbeat()) == (PARTITIONS, Code.NONE)

@@ -7,6 +7,7 @@ import pytest
 
 from millpond import TopicPartition
 from millpond.errors import Forbidden, InvalidRequest, UnknownMember
+from millpond.gateways import GroupOffset
 from millpond_gateway.kafka.groups import served as s
 from millpond_gateway.kafka.groups import served_groups
 from millpond_gateway.kafka.groups.members import Code, State
@@ -364,3 +365,25 @@ async def test_a_gateway_that_is_full_takes_no_members_into_groups_that_it_has(m
     group.members["me"] = s.ServedMember(s.Heartbeat("me", 0))
     assert groups.get_or_create("billing", "you", None) is None
     assert groups.get_or_create("billing", "me", None) is group
+
+
+async def test_a_commit_from_before_a_partition_came_back_has_no_effect(setting):
+    """Rule G13."""
+    joined = await setting.join()
+    (delegate,), member, committed = setting.delegates, setting.group.members["me"], []
+
+    async def commit(offsets, *, timeout):
+        committed.append({*offsets})
+        return ()
+
+    delegate.commit, offsets = commit, dict.fromkeys((ONE, TWO), GroupOffset(9))
+    delegate.revoke(TWO)
+    without = await setting.beat(joined.epoch)
+    await setting.beat(without.epoch, owned={ONE})
+    delegate.assign(TWO)
+    await member.commit(offsets, without.epoch)
+    again = await setting.beat(without.epoch)
+    await member.commit(offsets, joined.epoch)
+    assert await member.commit_in_transaction(offsets, joined.epoch, (1, 0))
+    await member.commit(offsets, again.epoch)
+    assert committed == [{ONE}, {ONE}, {ONE, TWO}]
