@@ -20,6 +20,7 @@ SIMULATIONS = {
     "log-loss": ("log_loss", "a broker whose logs lose their ends, also those of coordinators"),
     "erasures": ("erasures", "erases of keys among kills, damage, moves, compactions and transactions"),
     "keys": ("keys", "an operator who holds, purges and replays the keys of an ordered queue"),
+    "repairs": ("repairs", "an operator who pauses and resets a running group, and skips its records"),
     "large": ("large", "100 brokers through kills and restarts, and what each step costs"),
     "raft": ("raft.command", "the voters of the metadata"),
     "tasks": ("tasks.command", "the rules of tasks, in callers and workers of several releases"),

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import Context
 from datetime import datetime, tzinfo
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from weakref import WeakSet
 
@@ -34,8 +34,10 @@ from millpond._platform.background import Tasks
 from millpond._runtime import own_loop, process
 from millpond._transport.connection import this_process
 from millpond._transport.connection.connection import Connection
+from millpond._transport.consumer import run as consumer_run
 from millpond._transport.producer import pipeline
 from millpond._transport.worker import message_source as taking
+from millpond.admin import groups as group_admin
 from millpond.backup import writing
 from millpond.client import Client as SdkClient
 from millpond.wire.errors import ClusterUnavailable
@@ -199,6 +201,7 @@ def installed(world: World) -> Iterator[None]:
         (writing, "datetime", _Time(world)),
         (writing, "new_name", lambda prefix: f"{prefix}-{random.getrandbits(24):06x}"),
         (pipeline, "new_producer_id", lambda: random.getrandbits(pipeline.PRODUCER_ID_BITS)),
+        (group_admin, "secrets", SimpleNamespace(randbits=random.getrandbits)),
         (Tasks, "keep", _start_once),  # a process that ends cancels its tasks for good
         # What a process that died had open is not to be delivered at our end.
         (process, "connections", _AlwaysEmpty()),
@@ -206,6 +209,7 @@ def installed(world: World) -> Iterator[None]:
         # Workers watch their event loops from a thread, and take signals: simulated processes have neither.
         (taking, "watch", lambda _what: None),
         (millpond.worker, "on_sigterm", lambda *_told: nullcontext()),
+        (consumer_run, "on_sigterm", lambda *_told: nullcontext()),
         (Connection, "_on_unreached", lambda *_told: None),  # unless `tunnels.tunnelling` lasts
         (Connection, "_entry", lambda _self: None),
     ]

@@ -59,6 +59,7 @@ CHECKS: Final = (
     "queue",
     "reruns",
     "group",
+    "repairs",
     "schedule",
     "transaction",
     "figures",
@@ -217,6 +218,22 @@ class AdminCaller(Program):
         _check(
             "whether it is still listed", name in {it.group for it in await client.admin.list_groups()}, False
         )
+
+    async def _check_repairs(self, client: Client, name: str) -> None:
+        """Rules G12 to G14: a running member follows a pause, a reset and a skip."""
+        admin = client.admin
+        async with client.producer() as producer:
+            first, second = [(await producer.send(TOPIC, b"job", key=name.encode())).offset for _ in range(2)]
+        async with client.consumer(TOPIC, group=name) as consumer:
+            await admin.pause_group(name)
+            _check("the state of a paused group", (await admin.describe_group(name)).state, "paused")
+            await admin.reset_offsets(name, TOPIC, to=first)
+            await admin.skip_record(name, TOPIC, partition=0, offset=first)
+            _check("what a paused member gets", await consumer.poll(1, timeout=0.1), [])
+            await admin.resume_group(name)
+            offsets = [record.offset for record in await consumer.poll(1, timeout=5)]
+            if self.context.is_faultless:  # otherwise a log may have lost these records
+                _check("the record after a skipped one", offsets, [second])
 
     async def _check_schedule(self, client: Client, name: str) -> None:
         async with client.producer() as producer:
