@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from millpond import gateways
 from millpond._transport.admin.groups import list_groups
+from millpond._transport.admin.work import list_page
 from millpond._transport.backup.calls import has_arrived
 from millpond._transport.producer import scheduling
 from millpond.client import Client
@@ -176,6 +177,18 @@ class AdminCaller(Program):
         _check("ttl and rate", (settings.ttl, settings.rate), (86_400, 100))
         ready = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a new message is listed", ack.offset in ready, True)
+        place, deadline = TopicPartition(TOPIC, 0), client.connection.deadline(None)
+        page = await list_page(
+            client.connection,
+            name,
+            place,
+            state="ready",
+            start=ack.offset,
+            limit=1,
+            reason="",
+            deadline=deadline,
+        )
+        _check("the page that begins at it", [each.offset for each in page], [ack.offset])
         await client.admin.purge(TOPIC, name)
         left = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a purged message is listed", ack.offset in left, False)

@@ -44,6 +44,10 @@ _LIKELY: Final = (
             "method AdminService/GiveUpDamaged",
             "method AdminService/ListPausedKeys",
             "method BackupService/FindBatch",
+            "method GroupService/PauseGroup",
+            "method GroupService/SkipRecord",
+            "method QueueService/List",
+            "command RecordGroupAction",
         },
     ),
     (

@@ -66,22 +66,24 @@ HELD = EVICTS_FROM * HOLDS_EVERY
 """A seed with which a broker holds the feature level."""
 
 
-@pytest.mark.parametrize("caller", ["AdminCaller._check_queue", "StoppedGroup.once"])
+@pytest.mark.parametrize(
+    ("caller", "method"), [(admin_calls.AdminCaller, "_check_queue"), (admin_calls.StoppedGroup, "once")]
+)
 @pytest.mark.parametrize(
     ("seed", "level", "is_wrong"),
     [(HELD, FEATURE_LEVEL, False), (HELD + 1, FEATURE_LEVEL, False), (HELD + 1, FEATURE_LEVEL + 1, True)],
     ids=["held", "available", "rejected without a hold"],
 )
 def test_a_new_feature_may_be_rejected_only_while_a_broker_holds_the_level(
-    monkeypatch, caller, seed, level, is_wrong
+    monkeypatch, caller, method, *, seed, level, is_wrong
 ) -> None:
     async def use_new_feature(program, *_arguments) -> None:
         if program.world.image.feature_level < level:
             raise InvalidConfig(key="new", reason=f"is available {ONCE_UPGRADED}")
-        program.stopping = caller == "StoppedGroup.once"
+        program.stopping = caller is admin_calls.StoppedGroup
 
     monkeypatch.setattr(admin_calls, "CHECKS", ("queue", "load"))
-    monkeypatch.setattr(f"{admin_calls.__name__}.{caller}", use_new_feature)
+    monkeypatch.setattr(caller, method, use_new_feature)
     report = run(scenario("tour", writers=0, admin_caller_rests=0.1)(seed))
     if is_wrong:
         assert report.anomaly in ("wrong-answer", "false-rejection")
@@ -89,6 +91,16 @@ def test_a_new_feature_may_be_rejected_only_while_a_broker_holds_the_level(
         assert report.anomaly is None, report.detail
         assert ("told InvalidConfig" in report.counts) == (seed == HELD)
         assert report.counts["admin checks: load"] == 1
+
+
+@pytest.mark.parametrize("seed", [HELD, HELD + 1])
+def test_a_running_group_is_repaired_unless_a_broker_holds_the_level(monkeypatch, seed) -> None:
+    monkeypatch.setattr(admin_calls, "CHECKS", ("repairs", "queue"))
+    report = run(scenario("tour", writers=0, admin_caller_rests=0.1)(seed))
+    assert report.anomaly is None, report.detail
+    assert ("admin checks held back" if seed == HELD else "admin checks: repairs") in report.counts
+    assert ("command RecordGroupAction" in report.reached) == (seed != HELD)
+    assert "method QueueService/List" in report.reached
 
 
 def test_each_exception_names_something_that_exists() -> None:
