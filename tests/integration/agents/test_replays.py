@@ -234,7 +234,7 @@ def test_no_tool_starts_beside_a_stored_call_that_has_become_invalid(millpond_ta
     millpond_tasks.advance(20)
     millpond_tasks.drain()
     assert runs["flaky"] == 1
-    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "InvalidArguments")
+    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "WorkflowStopped")
 
 
 @pytest.mark.parametrize("place", ["prompt", "deps"])
@@ -302,7 +302,7 @@ def test_a_run_that_skips_a_stored_call_stops_until_the_deploy_is_rolled_back(
         job.signal(job.info().step, False)
     millpond_tasks.advance(20)
     millpond_tasks.drain()
-    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "InvalidArguments")
+    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "WorkflowStopped")
     is_deployed = False
     assert job.result() == "done"
     assert paid == before

@@ -82,7 +82,7 @@ async def until_stopped(job: Job[Any]) -> None:
         return (await job.ainfo()).waits_for == "release"
 
     await until(has_stopped)
-    assert [error.type for error in (await job.ainfo()).errors][-1:] == ["InvalidArguments"]
+    assert [error.type for error in (await job.ainfo()).errors][-1:] == ["WorkflowStopped"]
 
 
 async def check_results(app: App) -> None:

@@ -123,6 +123,11 @@ def open_transaction(arguments: Callable[[], list[object]]) -> str | None:
     return None
 
 
+def is_autocommit(connection: object) -> bool:
+    """Whether a connection of SQLAlchemy commits each statement. Raises InvalidConfig."""
+    return bool(_private_part(connection, "_is_autocommit_isolation", "SQLAlchemy")())
+
+
 def _is_session_or_connection(value: object) -> bool:
     is_session = isinstance(value, getattr(sys.modules.get("sqlalchemy.orm"), "Session", ()))
     return is_session or isinstance(value, sys.modules["sqlalchemy.engine"].Connection)

@@ -10,6 +10,7 @@ import math
 import time
 from contextvars import ContextVar
 from typing import Any, Final
+from weakref import WeakSet
 
 from millpond._core.worker.messages import delay_of, reason_of
 from millpond.tasks._tracebacks import traceback_of
@@ -22,7 +23,15 @@ TRACEBACK_CHARACTERS_MAX: Final = 10_000
 class RunningStep:
     """One try of a step's function."""
 
-    __slots__ = ("_limit_at", "has_seen_cancelled", "is_late", "is_refused", "job", "name")
+    __slots__ = (
+        "_limit_at",
+        "has_seen_cancelled",
+        "is_late",
+        "is_refused",
+        "job",
+        "name",
+        "written_connections",
+    )
 
     def __init__(self, job: object, name: str) -> None:
         self.job = job
@@ -33,6 +42,8 @@ class RunningStep:
         """Whether the function has seen `cancelled`, and so may have returned before its work was done."""
         self.is_refused = False
         """Whether it has seen `cancelled` for a graceful cancellation. Its call then raises JobCancelled."""
+        self.written_connections: WeakSet[object] | None = None
+        """The SQLAlchemy connections that the function has written to, if the body has a transaction open."""
         self._limit_at = math.inf
         """When a plain function's timeout is over, by the monotonic clock. Infinite unless one is running."""
 
@@ -83,6 +94,10 @@ class Suspended(BaseException):
 
     It is not a failure. Catching it has no effect, because every later step call raises it again.
     """
+
+
+class WorkflowStopped(Exception):
+    """The error of a job whose body does not fit its stored steps. The job waits for corrected code."""
 
 
 class SignalTimeout(TimeoutError):

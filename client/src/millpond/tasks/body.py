@@ -44,6 +44,7 @@ from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.concurrency.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._steps.concurrency.timers import Timers, watched
+from millpond.tasks._steps.sql_transactions import watch_sqlalchemy
 from millpond.tasks._working.last_lines import Line, watch_logging
 from millpond.tasks._working.logs import LogOptions, active_logging, process_logging
 from millpond.tasks._working.trackers import trackers
@@ -70,6 +71,7 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         if job.cancelled:
             return _CANCELLED
         running.set(job)
+        watch_sqlalchemy()
         args, kwargs = _decoded(task, job, arguments)
 
         def call(_job: object) -> Any:
@@ -154,6 +156,7 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
         if job.cancelled:
             return _CANCELLED
         running.set(job)
+        watch_sqlalchemy()
         args, kwargs = _decoded(task, job, arguments)
         started_ms = task.app.session.now_ms()
         hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]

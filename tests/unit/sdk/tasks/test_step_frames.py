@@ -1,8 +1,10 @@
 """Steps and tasks return pandas data frames and series."""
 
-from datetime import date
+from collections import Counter
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -147,7 +149,7 @@ def test_frames_that_cannot_fit_are_rejected_before_they_are_encoded(app, monkey
 @pytest.mark.parametrize(
     ("make", "name"),
     [
-        (lambda: pd.Series([pd.Period("2026-01"), 1]), "Period"),
+        (lambda: pd.Series([pd.Interval(0, 1), 1]), "Interval"),
         (lambda: pd.Series(pd.arrays.SparseArray([1, 7], fill_value=7)), "Sparse"),
     ],
 )
@@ -202,3 +204,31 @@ def test_arrow_columns_that_feature_level_28_can_read_are_stored_as_cells():
     columns["text"] = arrow.array(["a", None], arrow.large_string())
     parts = frames.frame_parts(arrow.table(columns).to_pandas(types_mapper=pd.ArrowDtype))
     assert [set(column) for column in parts["data"]] == [{"dtype", "cells"}] * len(columns)
+
+
+def latest() -> dict[datetime, datetime | None]:
+    return {pd.Timestamp("2026-01-31"): pd.NaT, pd.Timestamp("2026-02-28"): pd.Timestamp("2026-03-01")}
+
+
+SCALARS = [
+    pd.Timestamp("2026-01-31").as_unit("s"),
+    pd.Timestamp("2026-10-25 02:30:00.000000123+01:00").tz_convert(ZoneInfo("Europe/Berlin")),
+    pd.Timedelta("1D"),
+    -pd.Timedelta(days=99_999, nanoseconds=1001),
+    pd.NaT,
+    pd.Period("2026Q1", "Q-MAR"),
+    pd.Series([1.0, 2.0], pd.period_range("2026-01", periods=2, freq="M")).to_dict(),
+    Counter({pd.Timestamp("2026-01-31"): 2, "other": 1}),
+]
+
+
+@pytest.mark.parametrize("function", [latest, *(lambda it=it: it for it in SCALARS), lambda: SCALARS])
+def test_a_scalar_of_pandas_keeps_its_type_as_a_value_and_as_a_key(app, function):
+    def described(value):
+        return repr((value, getattr(value, "unit", None)))
+
+    @app.task
+    def body():
+        return described(current().step("value", function))
+
+    assert body.enqueue().result() == described(function())

@@ -19,6 +19,7 @@ import pydantic
 import pytest
 
 from millpond import Entry, TopicPartition
+from millpond.errors import InvalidRecord
 from millpond.tasks import App, Backoff, JobFailed, Progress, current
 from millpond.tasks._values.classes import class_named, name_of_class
 
@@ -165,7 +166,27 @@ def test_an_annotation_still_converts_and_a_subclass_of_a_json_type_is_that_type
         return (1, 2)
 
     assert in_each_pass(app, numbers, repr) == ["[1.0, 2.0]"] * 2
-    assert in_each_pass(App("other"), lambda: defaultdict(int, a=1), repr) == ["{'a': 1}"] * 2
+    assert in_each_pass(App("other"), lambda: type("Own", (dict,), {})(a=1), repr) == ["{'a': 1}"] * 2
+
+
+def grouped() -> dict[str, list[int]]:
+    return defaultdict(list, a=[1])
+
+
+@pytest.mark.parametrize(
+    "function", [grouped, lambda: [defaultdict(int)], lambda: defaultdict(None, {1: defaultdict(set, a={2})})]
+)
+def test_a_defaultdict_keeps_its_factory(app, function):
+    assert in_each_pass(app, function, repr) == [repr(function())] * 2
+
+
+def test_a_defaultdict_whose_factory_is_a_function_raises_only_for_a_missing_key(app):
+    def use(counts):
+        with pytest.raises(InvalidRecord, match="defaultdict"):
+            counts["b"]
+        return counts == {"a": 1}
+
+    assert in_each_pass(app, lambda: defaultdict(lambda: 7, a=1), use) == [True, True]
 
 
 def respond() -> Response:
@@ -178,7 +199,17 @@ def test_a_result_that_cannot_be_stored_stops_only_a_body_that_uses_it(app, func
 
 
 @pytest.mark.parametrize(
-    "use", [bool, str, len, lambda it: it.status_code, lambda it: it == 1, lambda it: it]
+    "use",
+    [
+        bool,
+        str,
+        repr,
+        lambda it: f"{[it]}",
+        len,
+        lambda it: it.status_code,
+        lambda it: it == 1,
+        lambda it: it,
+    ],
 )
 def test_the_use_of_such_a_result_names_its_step_and_the_function_does_not_run_again(app, use):
     ran = []
@@ -198,6 +229,18 @@ def test_the_use_of_such_a_result_names_its_step_and_the_function_does_not_run_a
             job.result()
         job.retry()
     assert ran == [1]
+
+
+def test_a_report_of_the_variables_is_no_use_of_such_a_result(app):
+    serialize = pytest.importorskip("sentry_sdk.serializer").serialize
+    kept = []
+
+    @app.task
+    def body():
+        kept.append(current().step("send", Response))
+        return serialize({"response": kept[-1]}, is_vars=True)["response"]
+
+    assert body.enqueue().result() == repr(kept[-1])
 
 
 def raising(make):

@@ -175,7 +175,7 @@ def test_a_release_can_add_remove_and_reorder_steps_and_a_misfit_waits_for_anoth
     names[:] = ["c", "new", "a"]
     job.signal("go", "text")
     millpond_tasks.drain()
-    assert (job.info().state, job.info().errors[-1].type) == ("retrying", "InvalidArguments")
+    assert (job.info().state, job.info().errors[-1].type) == ("retrying", "WorkflowStopped")
     kinds[0] = str
     job.result()
     assert ran == ["a", "b", "c", "new"]

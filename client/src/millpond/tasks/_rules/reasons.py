@@ -119,6 +119,9 @@ def queue_reason(view: View, conditions: QueueConditions, now_ms: int) -> Reason
     if status.unfit_since_ms is not None and status.errors:
         last = status.errors[-1]
         left = _span(max(0, status.unfit_since_ms + UNRUNNABLE_MS - now_ms))
+        if last.type == "WorkflowStopped":
+            cause = last.message[:ERROR_CHARACTERS_MAX]
+            return Reason("release", f"It has stopped: {cause}. It waits up to {left} for another release.")
         what = f"does not know the task {call.task}"
         advice = " If they have its code, add its module to the app's `include`."
         if last.type != "UnknownTask":

@@ -21,6 +21,7 @@ The modules, from the outside in:
 - `api`, `waits`: functions, children and waits, for `Current`. Each call makes one `call.StepCall`.
 - `stepper`: what all calls of a pass share.
 - `undoing`: which calls of a cancelled job run, and how that job ends.
+- `sql_transactions`: notices a step's writes in a SQLAlchemy transaction of the body.
 - `outcomes/`: results and exceptions, as stored data and as the body gets them.
 - `replay/`: keeps a pass on the stored path, and in the stored order.
 - `concurrency/`: calls in threads and asyncio tasks, and the timers around them.

@@ -128,7 +128,7 @@ class StepCalls:
 
         The result is the step's only output, so return what you change: a replay does not repeat what the
         function has done to its arguments or to other objects. A transaction around the step fails the job
-        if it is Django's, or that of a SQLAlchemy session or connection among the arguments.
+        if it is Django's, or if it is SQLAlchemy's and the step leaves writes in it or gets its session.
 
         In a coroutine, use `astep`, which runs plain functions in threads, up to 32 concurrently per job.
 
@@ -184,7 +184,7 @@ class StepCalls:
 
         The result is the step's only output, so return what you change: a replay does not repeat what the
         function has done to its arguments or to other objects. A transaction around the step fails the job
-        if it is Django's, or that of a SQLAlchemy session or connection among the arguments.
+        if it is Django's, or if it is SQLAlchemy's and the step leaves writes in it or gets its session.
 
         Args:
             name: The name under which the outcome is stored. It must be unique within the job.

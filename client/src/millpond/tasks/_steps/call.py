@@ -37,11 +37,11 @@ from millpond.tasks._steps.outcomes.errors import can_be_revived, stored_error, 
 from millpond.tasks._steps.replay.in_tests import can_unwind, is_replay_due
 from millpond.tasks._steps.replay.lineage import marks_of
 from millpond.tasks._steps.replay.paths import NO_FUNCTION
-from millpond.tasks._steps.stepper import BRANCH_SECONDS, REPLAY, Stepper, Stop
+from millpond.tasks._steps.sql_transactions import BodyTransactions
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, REPLAY, Stepper, Stop, unrunnable
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue
 from millpond.tasks._values.storing import lost_value, stored_value
-from millpond.wire.errors import InvalidArguments
 
 T = TypeVar("T")
 
@@ -464,7 +464,7 @@ class StepCall:
 
     def _leave_path(self, skipped: Entry, position: int) -> NoReturn:
         reason = self.stepper.path.why_stopped(self.name, skipped, position)
-        self.stepper.end(Stop("unfit", InvalidArguments(task=self.stepper.call.task, reason=reason)))
+        self.stepper.end(unrunnable(reason))
 
     def _stamped(self, entry: Entry, turn: int = 0) -> Entry:
         """Give a new outcome its place in the order: this `turn`, or else the next one. The result of an
@@ -678,19 +678,26 @@ class StepCall:
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
         if database := open_transaction(partial(_arguments_of, function.run)):
-            stepper.fail(
-                f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
-                "would roll back the step's work, and the step would not run again. Move the transaction "
-                "into the step's function"
-            )
+            self._fail_for_transaction(database)
+        transactions = BodyTransactions(step)
         running = RunningFunction(self.name, self._started_ms)
         try:
             stepper.emitter.begin_try(step)
             stepper.session.slow_steps.begin_try(stepper.note, running)
-            return await self.branch.run(function, step)
+            ran = await self.branch.run(function, step)
         finally:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
+        if ran.error is None and (database := transactions.with_uncommitted_writes()):
+            self._fail_for_transaction(database)  # the result is not stored, so a retry runs the step again
+        return ran
+
+    def _fail_for_transaction(self, database: str) -> NoReturn:
+        self.stepper.fail(
+            f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
+            "would roll back the step's work, and the step would not run again. Move the transaction "
+            "into the step's function"
+        )
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import Pause
 from millpond._jobs.history import Entry, Kind
-from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
+from millpond.tasks._raised import JobCancelled, Snooze, Suspended, WorkflowStopped, leaves_of
 from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission, Overtaken, Pass
@@ -99,6 +99,11 @@ class Stop(NamedTuple):
 
 REPLAY: Final = Stop("snooze", is_orderly=True)
 """Ends a pass for the replay of a test. The fixture knows it by its identity."""
+
+
+def unrunnable(reason: str) -> Stop:
+    """Return the end of a pass whose body does not fit the job's history."""
+    return Stop("unfit", WorkflowStopped(reason))
 
 
 class BodyEnvironment(NamedTuple):
@@ -264,7 +269,7 @@ class Stepper:
             with self._lock:
                 known = self.rules.begin(name, kind, after, callee, marks)
         except InvalidArguments as error:
-            self.end(Stop("unfit", error))
+            self.end(unrunnable(error.reason))
         except InvalidRequest as error:
             self.end(Stop("fail", error))
         if known is None and (stop := self._stop_for_other_class()) is not None:
@@ -376,7 +381,7 @@ class Stepper:
         one.
         """
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
-        self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
+        self.end(unrunnable(reason))
 
     def check_changes(self, repeated: str | None = None) -> None:
         """Stop the job if the body may depend on a stored change of an object, which no replay restores.
@@ -395,7 +400,7 @@ class Stepper:
             "Otherwise let the step return what it changes, and call job.cancel(force=True) and "
             f"job.retry(from_step={name!r}), which runs that step and all later ones again"
         )
-        self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
+        self.end(unrunnable(reason))
 
     def check_path(self) -> None:
         """Stop the job if its body has taken another path than before, because a timeout has not expired
@@ -414,7 +419,7 @@ class Stepper:
             f"a timeout around its step {name!r} has expired in an earlier pass. Now that timeout is gone, "
             "or what it waits for outside steps has ended in time, and the body takes another path"
         )
-        return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
+        return unrunnable(reason)
 
     def _stop_for_other_class(self) -> Stop | None:
         """Return a stop if the body has left the stored path after an exception of another class."""
@@ -426,7 +431,7 @@ class Stepper:
                     f"its step {failure.name!r} has raised {doubt.reason}. With another class in its place, "
                     f"the body no longer goes on to {left!r}. {doubt.advice}"
                 )
-                return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
+                return unrunnable(reason)
         return None
 
     # --- the end of the body ----------------------------------------------------------------------------

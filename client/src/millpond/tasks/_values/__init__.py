@@ -9,6 +9,6 @@ class of the program is rejected unless the annotation names it at that place.
 
 Restoring never imports a module of the program, since the names of classes come from stored data.
 
-`storing` writes values, and `restoring` reads them. They share `shape`, `classes`, `handles`, `frames`
-and `annotations`.
+`storing` writes values, and `restoring` reads them. They share `shape`, `classes`, `handles`, `frames`,
+`subclasses` and `annotations`.
 """

@@ -8,6 +8,7 @@ from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
@@ -24,6 +25,7 @@ from millpond._serde.typed_json import encode_for_job
 from millpond.tasks._values.annotations import converter_of
 from millpond.tasks._values.frames import frame_parts, is_frame, least_bytes
 from millpond.tasks._values.handles import BATCH, JOB, stored_handle
+from millpond.tasks._values.subclasses import PERIOD, is_period, period_from, period_text
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, *TIME_CLASSES, bytes, bytearray)
@@ -92,8 +94,13 @@ def is_described_by_class(kind: type) -> bool:
 
 
 def is_from_plain(kind: type) -> bool:
-    """Whether calling a type makes an instance from its JSON form."""
-    return kind in FROM_PLAIN or is_url(kind)
+    """Whether `from_plain` makes an instance of a type."""
+    return kind in FROM_PLAIN or is_url(kind) or is_period(kind)
+
+
+def from_plain(kind: Any, plain: Any) -> Any:
+    """Make an instance from its JSON form."""
+    return period_from(plain) if is_period(kind) else kind(plain)
 
 
 def kind_of(value: object) -> type:
@@ -101,7 +108,7 @@ def kind_of(value: object) -> type:
     kind = Path if isinstance(value, Path) else type(plain_time(value))
     if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind) or name_of_class(kind) in HANDLES:
         return kind
-    if is_url(kind):
+    if is_url(kind) or is_period(kind):
         return kind
     if is_string_like(value):
         return str
@@ -115,6 +122,8 @@ def type_name(kind: type, *, must_be_found: bool) -> str:
     """Return the name of a type, for a shape. Raises Unstorable."""
     if BY_NAME.get(kind.__name__) is kind:
         return kind.__name__
+    if is_period(kind):  # its module differs between versions of pandas
+        return PERIOD
     with suppress(ClassMissing):
         if not must_be_found or class_named(name_of_class(kind)) is kind:
             return name_of_class(kind)
@@ -125,6 +134,8 @@ def type_named(name: str) -> Any:
     """Return the type that `type_name` has named. Raises ClassMissing and TypeError."""
     if name in BY_NAME:
         return BY_NAME[name]
+    if name == PERIOD:
+        return import_module("pandas").Period
     kind = class_named(name)
     if not (is_described_by_class(kind) or is_url(kind)):
         raise TypeError(f"{name} has no JSON form")
@@ -136,6 +147,8 @@ def _encode_other(value: object) -> object:
         return Raw(converter_of(type(value)).encode(value))
     if type(value).__module__.startswith("millpond.") and (name := name_of_class(type(value))) in HANDLES:
         return stored_handle(value, name)
+    if is_period(type(value)):
+        return period_text(value)
     return frame_parts(value) if is_frame(type(value)) else encode_for_job(value)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
+from itertools import cycle
 from typing import Any, Final, NamedTuple, get_args, get_origin
 from zoneinfo import ZoneInfo
 
@@ -33,6 +34,7 @@ from millpond.tasks._values.classes import (
     Unstorable,
     class_named,
     encode_any,
+    from_plain,
     is_from_plain,
     set_field,
     type_named,
@@ -41,6 +43,7 @@ from millpond.tasks._values.frames import FRAME, frame_from
 from millpond.tasks._values.handles import restored_handle
 from millpond.tasks._values.intact import forget_unset
 from millpond.tasks._values.shape import NUMPY, Shape
+from millpond.tasks._values.subclasses import with_subclass
 
 _COLLECTIONS: Final = ("tuple", "set", "frozenset")
 
@@ -95,7 +98,7 @@ def received_value(
 def converted(read: Any, kind: Any) -> Any:
     """Convert what was read from JSON to a type."""
     if is_from_plain(kind):
-        return kind(read)
+        return from_plain(kind, read)
     return converter_of(kind).decode(encode_any(read))
 
 
@@ -154,9 +157,19 @@ class _Reader:
         self.keeps_tuples = False
 
     def restored(self, place: _Place, shape: Shape | None) -> Any:
-        read = place.read
         if shape is None:
-            return read
+            return place.read
+        value = self._as_base(place, shape)
+        if self._receiver is not None:  # a sender chooses no subclass
+            return value
+        if (notes := shape.key_subclasses) and isinstance(value, dict):
+            items = [(with_subclass(key, note), it) for (key, it), note in zip(value.items(), cycle(notes))]
+            value.clear()
+            value.update(dict(items))
+        return with_subclass(value, shape.subclass) if shape.subclass else value
+
+    def _as_base(self, place: _Place, shape: Shape) -> Any:
+        read = place.read
         if shape.copy is not None:
             if shape.is_repeated or shape.is_untyped:
                 return self.restored(place, shape.copy[1])
@@ -285,7 +298,7 @@ def _key_choices(container: Any) -> list[Any]:
 def _restored_key(key: Any, name: str) -> Any:
     kind = type_named(name)
     if is_from_plain(kind):
-        return kind(key)
+        return from_plain(kind, key)
     # A key's JSON form differs from that of a value, so it is decoded as the key of a dict.
     (restored,) = converter_of(dict[kind, None]).decode(encode_any({key: None}))  # type: ignore[valid-type] # made at run time
     return restored

@@ -26,6 +26,10 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     """Otherwise the shapes of those parts that have one, by index, key or field."""
     keys: tuple[str, ...] = ()
     """The type of each key of a dict, or the one type of all."""
+    subclass: str = ""
+    """What restores a subclass of the type, such as a `defaultdict`. See `subclasses`."""
+    key_subclasses: tuple[str, ...] = ()
+    """The same for each key of a dict, or one for all."""
     ignores_annotation: bool = False
     """Whether the value did not fit its function's annotation."""
     is_repeated: bool = False

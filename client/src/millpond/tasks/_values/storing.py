@@ -54,6 +54,7 @@ from millpond.tasks._values.frames import FRAME, check_parts, frame_parts, is_fr
 from millpond.tasks._values.intact import NotIntact, shape_of_intact
 from millpond.tasks._values.restoring import arrives_as, converted, own_value, received_value, restored_value
 from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, type_names
+from millpond.tasks._values.subclasses import PERIOD, note_of
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.time_subclasses import plain_time
 
@@ -249,7 +250,7 @@ def _with_handles_or_frames(
         data, shape = copy_of(value, bytes_max)
     except Unstorable as error:
         raise InvalidRecord(reason=str(error)) from None
-    if not type_names(shape).isdisjoint((*HANDLES, FRAME)):
+    if not type_names(shape).isdisjoint((*HANDLES, FRAME, PERIOD)):
         with suppress(*_ERRORS):
             converter.decode(bytes(data))
             return bytes(data), shape
@@ -315,6 +316,15 @@ class _Comparison:
         """Return the difference of the two, or None if there is none. It changes `read`."""
         if type(sent) is type(read) and (type(sent) in SCALARS or _is_same_json(sent, read)):
             return None
+        shape = self._of_base(sent, read)
+        if not self._keeps_types:
+            return shape
+        notes = tuple(map(note_of, sent)) if isinstance(sent, dict) and set(map(type, sent)) != {str} else ()
+        if any(notes):
+            shape = replace(shape or _SAME, key_subclasses=notes[:1] if len(set(notes)) == 1 else notes)
+        return replace(shape or _SAME, subclass=note) if (note := note_of(sent)) else shape
+
+    def _of_base(self, sent: Any, read: Any) -> Shape | None:
         sent = self._plain(sent) if type(read) in SCALARS else plain_time(sent)
         if is_numpy(type(sent)):
             return self._of_numpy(sent, read)

@@ -36,11 +36,13 @@ def placeholder(
     class_name: str = "",
     fields: Mapping[str, Any] | None = None,
     text: str | None = None,
+    is_repr_a_use: Callable[[], bool] = lambda: False,
 ) -> Any:
     """Return a placeholder. `what` names the value for people, and `reason` says why it is not stored.
 
     The placeholder passes for an instance of `class_name`. Reading one of its `fields`, or its `text` with
-    `str`, does not count as a use. Nor does `repr`, which also formats the items of a container.
+    `str`, does not count as a use. `repr`, which also formats the items of a container, counts while
+    `is_repr_a_use` says so. Otherwise it describes the placeholder, as for the variables of a traceback.
     """
     known = dict(fields or {})
 
@@ -63,8 +65,16 @@ def placeholder(
             use()
         return format(text, form)
 
+    def describe(_self: object) -> str:
+        return f"<{what}, which is not stored>"
+
+    def as_repr(self: object) -> str:
+        if is_repr_a_use():
+            use()
+        return describe(self)
+
     members: dict[str, Any] = {f"__{name}__": use for name in _USES}
     members |= {"__getattribute__": attribute, "__str__": as_text, "__format__": as_text}
-    members["__repr__"] = lambda _self: f"<{what}, which is not stored>"
+    members |= {"__repr__": as_repr, "__sentry_repr__": describe}  # Sentry also reports while a body runs
     # `what` is the name of the class, so that it shows in the error of a C function that refuses the object.
     return type(what, (), members)()

@@ -21,12 +21,11 @@ from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.outcomes.errors import doubt_about_class, revived, stored_error
 from millpond.tasks._steps.outcomes.placeholders import placeholder
 from millpond.tasks._steps.sending.children import Children, FindTask, failure_of, has_failed_child
-from millpond.tasks._steps.stepper import Stop
+from millpond.tasks._steps.stepper import Stop, unrunnable
 from millpond.tasks._values.annotations import converter_of, converter_of_member
 from millpond.tasks._values.classes import ClassMissing, Unstorable
 from millpond.tasks._values.restoring import received_value, restored_value
 from millpond.tasks._values.shape import decode_shape
-from millpond.wire.errors import InvalidArguments
 
 T = TypeVar("T")
 
@@ -71,14 +70,19 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
     entry = outcome.entry
     what = f"the result of step {call.name!r}"
 
+    def lost(reason: str, class_name: str = "") -> Any:
+        return placeholder(
+            what, reason, stepper.refuse, class_name=class_name, is_repr_a_use=lambda: not stepper.has_ended
+        )
+
     def restored() -> Any:
         shape = decode_shape(entry.shape)
         if shape is not None and shape.lost:
-            return placeholder(what, shape.lost, stepper.refuse, class_name=shape.type)
+            return lost(shape.lost, shape.type)
         try:
             return restored_value(entry.value, shape, converter, is_strict=True)
         except (ClassMissing, Unstorable) as error:
-            return placeholder(what, str(error), stepper.refuse)
+            return lost(str(error))
 
     return _decoded(call, restored)
 
@@ -121,7 +125,7 @@ def check_signal(call: StepCall, kind: Any) -> None:
         _sent_value(call.stepper.rules.history.signals[call.name], converter, is_strict=True)
     except Exception as error:  # the validators of the program's models may raise anything
         reason = f"its signal {call.name!r} has the wrong type, so send it again with another value: {error}"
-        call.stepper.end(Stop("unfit", InvalidArguments(task=call.stepper.call.task, reason=reason)))
+        call.stepper.end(unrunnable(reason))
 
 
 def _sent_value(sent: Entry, converter: Json[Any], *, is_strict: bool = False) -> Any:

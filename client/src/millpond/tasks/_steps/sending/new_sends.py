@@ -15,8 +15,7 @@ from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Branch, StepCall
 from millpond.tasks._steps.concurrency.threads import blocking
 from millpond.tasks._steps.replay.paths import NO_FUNCTION
 from millpond.tasks._steps.sending.sends import Note, Place
-from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
-from millpond.wire.errors import InvalidArguments
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, unrunnable
 
 _NO_STEP: Final = Entry("", "calls", 0)
 
@@ -82,4 +81,4 @@ def _stop(stepper: Stepper, note: Note, why: str) -> NoReturn:
         f"the body is about to send {note.target}, but {why}. Compute whatever varies in a step. To send it "
         "anyway, pass an ID that is the same in each pass: using(id=…), or idempotency_key= for a message"
     )
-    stepper.end(Stop("unfit", InvalidArguments(task=stepper.call.task, reason=reason)))
+    stepper.end(unrunnable(reason))
