@@ -98,7 +98,7 @@ def _judge(body, seed, faults, expected, counts):
         return UNDONE, outside.open_sagas
     errors = info.errors
     if body.cancelled_at is not None:  # the failure of a step in any branch then fails the attempt
-        errors = [it for it in errors if it.type.startswith("Invalid")]
+        errors = [it for it in errors if it.type.startswith(("Invalid", "WorkflowStopped"))]
     if errors and (doubt := _rightful_doubt(body, errors[0].message)):
         counts[f"jobs that stopped, since {doubt}"] += 1
     elif errors:
