@@ -286,7 +286,7 @@ _LOOKED_UP: Final = {
     "group_partitions_moved_total": "Partitions that a group's reassignments have given to a member",
     "group_revocations_timed_out_total": "Members removed because they did not give partitions up in time",
     "group_lag_records": "Records of a partition that a consumer group has not committed",
-    "group_lag_seconds": "Age of the first record of a partition that a consumer group has not committed",
+    "group_lag_seconds": "How long the first record of a partition has waited that a group has not committed",
     "queue_unjudged": "Ready and waiting messages that the queue's filter may still reject",
     "queue_ready": "Messages of a work queue that are due and not leased, in partitions led by this broker",
     "queue_limited": "Ready messages that wait for a slot or a token of their key",

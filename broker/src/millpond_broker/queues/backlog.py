@@ -48,7 +48,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.filter_reader import count_accepted
-from millpond_broker.replication.lag import hidden_offset_counter, lag_at, preload_for_lag
+from millpond_broker.replication.lag import hidden_offset_counter, preload_for_lag, timestamp_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
@@ -584,7 +584,7 @@ def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
 async def _is_older(partition: Partition, offset: int, time_ms: int) -> bool:
     """Whether the first record from an offset on is from before a time. Raises as `lag_at`."""
     await preload_for_lag(partition, offset)
-    timestamp = lag_at(partition, offset).timestamp
+    timestamp = timestamp_at(partition, offset)
     return timestamp is not None and timestamp < time_ms
 
 

@@ -246,6 +246,7 @@ class Restoring:
             raise
         partition.written_bytes += len(data) + FRAME_BYTES * len(batches.headers)
         partition.note_restored(log.log_end)
+        partition.note_arrival(batches.bounds.base_offset, is_new=False)
         self._partitions.request_sync(partition)
         partition.advance()
         return True

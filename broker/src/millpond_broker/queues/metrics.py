@@ -192,7 +192,7 @@ def _labels(topic: str, group: str, partition: Partition) -> Mapping[str, str]:
 
 
 def record_time_ms(partition: Partition, offset: int, now_ms: int) -> int:
-    """Return the timestamp of a message, or the present time if it cannot be read."""
+    """Return when a message has arrived, or the present time if it cannot be read."""
     try:
         return now_ms - round(1000 * lag_at(partition, offset).seconds(now_ms))
     except MillpondError:  # this broker has just lost the leadership, or the message

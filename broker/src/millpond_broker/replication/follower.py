@@ -57,6 +57,9 @@ class FollowingReplica(Protocol):
     def deletion_guard(self) -> DeletionGuard:
         """Decides how far the replica adopts its leader's log start."""
 
+    def note_arrival(self, offset: int, *, is_new: bool) -> None:
+        """Note when batches have arrived (rule G8)."""
+
     def wake_watchers(self) -> None:
         """Wake the consumers that wait to read from this replica."""
 
@@ -238,6 +241,8 @@ class Following:
                 self._send_to_leader(self._machine.synced(log.position()))
             self._handle_log_failure(log, error)
             return True
+        base_offset = parsed.bounds.base_offset
+        self._partition.note_arrival(base_offset, is_new=base_offset >= push.high_watermark)
         self._retries = 0
         self._write_error = ""
         self._callbacks.request_sync()

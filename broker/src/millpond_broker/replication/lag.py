@@ -1,8 +1,9 @@
 """Measures how far readers are behind in the partitions that this broker leads (rule G8).
 
 A lag has two parts. The number of records is counted without a read, and leaves out transaction markers and
-aborted records. The timestamp of the first unread record takes a read of its batch. So callers first ask
-`preload_for_lag` or `is_cached_for_lag`, and the event loop does not wait for the disk (rule 70).
+aborted records. The arrival of the first unread record needs its timestamp, which takes a read of its batch.
+So callers first ask `preload_for_lag` or `is_cached_for_lag`, and the event loop does not wait for the disk
+(rule 70).
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class Waiting(NamedTuple):
     """The records that a reader has yet to read."""
 
     age_ms: int
-    """The age of the first of them; 0 if there is none."""
+    """How long the first of them has waited; 0 if there is none."""
     records: int
     first_offset: int
     """There is no such record before this offset."""
@@ -90,6 +91,12 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
     """
     lag, _ = _lag_at(partition, next_offset, None)
     return lag
+
+
+def timestamp_at(partition: Partition, next_offset: int) -> int | None:
+    """Return the timestamp of the record whose arrival `lag_at` reports. Raises as that does."""
+    _, run = _lag_at(partition, next_offset, None)
+    return None if run is None else run.timestamp
 
 
 async def preload_for_lag(partition: Partition, next_offset: int) -> None:
@@ -154,8 +161,11 @@ def _lag_at(
         return Lag(0, None), known
     if known is None or not known.covers(offset):
         _, known = _first_record(partition, offset)
-    timestamp = None if known is None else known.timestamp
-    return Lag(records, timestamp), known
+    return Lag(records, _arrival_ms(partition, offset, known)), known
+
+
+def _arrival_ms(partition: Partition, offset: int, run: _TimestampRun | None) -> int | None:
+    return None if run is None else partition.arrival_ms(max(offset, run.start), run.timestamp)
 
 
 def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun | None]:
@@ -204,8 +214,8 @@ class Counter:
         if not records:
             return Waiting(0, 0, max(offset, end))
         first_offset, run = _first_record(self._partition, offset)
-        timestamp = None if run is None else run.timestamp
-        age_ms = round(Lag(records, timestamp).seconds(self._now_ms) * 1000)
+        arrival_ms = _arrival_ms(self._partition, offset, run)
+        age_ms = round(Lag(records, arrival_ms).seconds(self._now_ms) * 1000)
         return Waiting(age_ms, records, first_offset)
 
     def total(self) -> tuple[int, bool]:

@@ -159,7 +159,7 @@ class GroupFigures:
     lag_records: int | None
     """The number of records that the group has not committed."""
     lag_seconds: float | None
-    """The age of the oldest record that the group has not committed."""
+    """How long the oldest record has waited that the group has not committed."""
     complete: bool = True
     """False if the lag omits partitions whose leaders did not respond."""
     is_estimate: bool = False

@@ -111,7 +111,7 @@ class GroupOffset:
     lag_records: int
     """The number of records that the group has not committed."""
     lag_seconds: float
-    """The age of the first uncommitted record, by its timestamp, or 0 if there is none."""
+    """How long ago the first uncommitted record has arrived, whatever its timestamp; 0 if there is none."""
     held_up: HeldUp | None = None
     """The open transaction that keeps the group from reading to the end, if any."""
     is_estimate: bool = False

@@ -73,3 +73,14 @@ def test_a_directory_that_is_opened_briefly_for_each_record_seals_its_segments(t
         with embedded.open(tmp_path, partitions=1, config={"retention_ms": 24 * HOUR_MS}) as queue:
             queue.produce(b"k", b"v")
     assert len(list(tmp_path.rglob("*00002.log"))) == 1
+
+
+def test_a_record_with_an_old_timestamp_was_written_after_the_previous_segment():
+    """That is what a restarted broker knows of its arrival (rule G8)."""
+    dated = DatedLog()
+    for _ in range(7):
+        dated.pass_hour()
+    dated.pass_hour(-1000 * HOUR_MS)
+    last = dated.log.segments()[-1]
+    assert last.base_offset == 7
+    assert dated.log.written_after_ms(7) == START_MS + 6 * HOUR_MS

@@ -21,15 +21,15 @@ class ReadPosition(NamedTuple):
 class Lag(NamedTuple):
     """The records of one partition that a group has not committed.
 
-    `records` counts the uncommitted records below the high watermark. `timestamp` (ms) is that of the first
-    such record, or None if there is none.
+    `records` counts the uncommitted records below the high watermark. `timestamp` (ms) is when the first
+    such record has arrived, or None if there is none.
     """
 
     records: int
     timestamp: int | None
 
     def seconds(self, now_ms: int) -> float:
-        """Return the age of the first uncommitted record; 0 if there is none or it is dated ahead."""
+        """Return how long the first uncommitted record has waited; 0 if there is none."""
         if self.timestamp is None:
             return 0.0
         return max(0, now_ms - self.timestamp) / 1000

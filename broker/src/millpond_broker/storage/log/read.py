@@ -50,6 +50,18 @@ class LogRead(LogState):
         """
         return self._reader.read_framed(offset, bytes_max, below)
 
+    def written_after_ms(self, offset: int) -> int:
+        """Return a time before which a record was not written, as far as the segments tell without a read:
+        the last write to the previous segment, or the first timestamp of its own. 0 if neither is known.
+        """
+        segment = self._segments.at(offset)
+        previous = self._segments.at(segment.base_offset - 1)
+        first_ms = (segment.first_timestamp() if segment.knows_first_timestamp else None) or 0
+        if previous is not segment:
+            with suppress(OSError):  # compaction may be replacing the file
+                return max(first_ms, self._files.written_ms(previous.path))
+        return first_ms
+
     def indexed_offset_after(self, offset: int) -> int:
         """Return the offset of the next index entry. A read of one batch between `offset` and there needs the
         same pages as one at `offset`.
