@@ -9,9 +9,9 @@ with LocalCluster() as cluster:
 
 `message(b"…")` creates a work queue message, so you can test a handler without a broker.
 
-millpond also installs a pytest plugin with the fixtures `millpond_cluster`, `millpond_topic` and
-`millpond_tasks`. pytest loads the plugin for every project in the environment, so this module imports only
-the standard library until `LocalCluster` or `message` is first used.
+millpond also installs a pytest plugin with the fixtures `millpond_cluster`, `millpond_tenant`,
+`millpond_topic` and `millpond_tasks`. pytest loads the plugin for every project in the environment, so this
+module imports only the standard library until `LocalCluster` or `message` is first used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps the tests that use `millpond_cluster` or `millpond_tasks` away from the real cluster.
+"""Keeps the tests that use the plugin's fixtures away from the real cluster.
 
 pytest imports this module for every project, so it needs only pytest and the standard library.
 """
@@ -23,6 +23,7 @@ Variables: TypeAlias = Mapping[str, str | None]
 """Environment variables by name. None means unset."""
 
 _CLUSTER: Final = "millpond_cluster"
+_TENANT: Final = "millpond_tenant"
 _TASKS: Final = "millpond_tasks"
 _BOOTSTRAP: Final = "MILLPOND_BOOTSTRAP"
 _NOWHERE: Final = "127.0.0.1:1"
@@ -57,7 +58,8 @@ class ClusterEnvironment:
         outcome = yield
         if outcome.excinfo is not None:
             return
-        if request.fixturename == _CLUSTER and hasattr(cluster := outcome.get_result(), "_variables"):
+        is_cluster = request.fixturename in (_CLUSTER, _TENANT)
+        if is_cluster and hasattr(cluster := outcome.get_result(), "_variables"):
             self._hold(request, _variables_of(cluster))
         elif request.fixturename == _TASKS and not is_of_tests(os.getenv(_BOOTSTRAP)):
             self._hold(request, self._held[-1] if self._held else {_BOOTSTRAP: _NOWHERE})
@@ -80,7 +82,7 @@ class ClusterEnvironment:
 
         def switch(values: Variables) -> None:
             _update(values)
-            if request.fixturename == _CLUSTER:
+            if request.fixturename != _TASKS:
                 _close_shared_connections()
 
         def release() -> None:
@@ -93,7 +95,7 @@ class ClusterEnvironment:
 
 
 def _uses_fixture(item: pytest.Item) -> bool:
-    return not {_CLUSTER, _TASKS}.isdisjoint(getattr(item, "fixturenames", ()))
+    return not {_CLUSTER, _TENANT, _TASKS}.isdisjoint(getattr(item, "fixturenames", ()))
 
 
 def _variables_of(cluster: LocalCluster) -> Variables:

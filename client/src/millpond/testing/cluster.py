@@ -98,6 +98,8 @@ class LocalCluster:
         self._config = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS, **(config or {})}
         self._directory: Path | None = None
         self._brokers: list[BrokerProcess] = []
+        self._tenant_token: str | None = None
+        """The token of the test that has the fixture `millpond_tenant`, while that test runs."""
 
     # --- the block ------------------------------------------------------------------------------------
 
@@ -203,10 +205,13 @@ class LocalCluster:
             options = {"tls": False, **options}
         if {"token", "token_file", "user"} & options.keys():
             return options
-        return {"token": self.admin_token if self._config.get("security.required") else "", **options}
+        own = self.admin_token if self._config.get("security.required") else ""
+        return {"token": self._tenant_token or own, **options}
 
     def _variables(self) -> dict[str, str | None]:
         """Return the environment variables of a client. A token file yields to a test's `MILLPOND_TOKEN`."""
+        if self._tenant_token is not None:
+            return {"MILLPOND_BOOTSTRAP": self.bootstrap, "MILLPOND_TOKEN": self._tenant_token}
         return {
             "MILLPOND_BOOTSTRAP": self.bootstrap,
             "MILLPOND_CA": self.ca,
@@ -325,7 +330,7 @@ class LocalCluster:
                     topic,
                     partition,
                     in_seconds(timeout) / len(running),
-                    self.admin_token,
+                    self._tenant_token or self.admin_token,
                     ca=self.ca,
                 )
             except ClusterUnavailable as error:

@@ -1,4 +1,4 @@
-"""The pytest plugin, with fixtures for a shared cluster, unique topic names and in-memory tasks.
+"""The pytest plugin, with fixtures for a shared cluster, fresh topics and in-memory tasks.
 
 The plugin is installed with the package (entry point `pytest11`), so pytest imports this module for every
 project in the environment. It therefore imports only pytest and the standard library until a test uses a
@@ -11,6 +11,7 @@ import re
 import sys
 import uuid
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -72,6 +73,48 @@ def millpond_cluster() -> Iterator[LocalCluster]:
 
     with LocalCluster() as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="session")
+def _millpond_secured_cluster() -> Iterator[LocalCluster]:
+    """The cluster of `millpond_tenant`. Only one that requires credentials has tenants."""
+    from millpond.testing.cluster import LocalCluster  # noqa: PLC0415 - see above
+
+    with LocalCluster(config={"security.required": True}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def millpond_tenant(_millpond_secured_cluster: LocalCluster) -> Iterator[LocalCluster]:
+    """A `millpond.testing.LocalCluster` on which a program's fixed names mean fresh topics and groups.
+
+    Use it instead of `millpond_cluster`. The tests share one broker, and each gets an empty tenant there.
+    During the test, the cluster's own clients and `millpond.connect()` connect as a member of that tenant,
+    even in a subprocess. Its topics are deleted after the test.
+    """
+    from millpond.errors import InvalidRequest, UnknownTopic  # noqa: PLC0415 - see above
+
+    cluster = _millpond_secured_cluster
+    name = f"test-{uuid.uuid4().hex[:12]}"
+    tenant = f"tenant:{name}"
+    resources = ("topic:*", "group:*", "cluster")
+    with cluster.sync_client() as client, pytest.MonkeyPatch.context() as patch:
+        admin = client.admin
+        token = admin.create_token(name)
+        admin.add_members(tenant, name)
+        for resource in resources:
+            admin.add_rule(tenant, "administer", resource)
+        patch.setattr(cluster, "_tenant_token", token)
+        yield cluster
+        for topic in admin.list_topics():
+            if topic.name.startswith(f"{name}."):
+                # It may have gone with its main topic, or hold unfinished jobs. No later test sees it.
+                with suppress(UnknownTopic, InvalidRequest):
+                    admin.delete_topic(topic.name)
+        for resource in resources:
+            admin.remove_rule(tenant, "administer", resource)
+        admin.revoke_token(token)
+        admin.remove_members(tenant, name)
 
 
 @pytest.fixture
