@@ -25,7 +25,7 @@ from millpond._serde.models import (
     underlying_type,
     union_members,
 )
-from millpond._serde.typed_json import Json, decode_strictly
+from millpond._serde.typed_json import Json, decode_strictly, without_schema_id
 from millpond._serde.unknown_fields import dropped_keys
 from millpond.wire.errors import InvalidRecord
 
@@ -124,13 +124,15 @@ class JsonUnion(Generic[T]):
         Without a tag, the class is `untagged` if that is set, or else the one that matches the fields.
 
         Args:
-            data: The JSON document.
+            data: The JSON document, with or without the prefix that `JsonSchema` writes.
             _ctx: Unused.
 
         Raises:
             ValueError: The data is invalid, or does not identify exactly one of the union's classes.
         """
         value: T
+        if data and not data[0]:  # no JSON begins with a zero byte
+            data = without_schema_id(data)
         head, comma, rest = data.partition(b",")
         if comma and head in self._by_head:
             member = self._by_head[head]

@@ -274,13 +274,15 @@ class Json(Generic[T]):
         """Deserialize JSON into a value of the annotated type.
 
         Args:
-            data: The JSON document.
+            data: The JSON document, with or without the prefix that `JsonSchema` writes.
             _ctx: Unused.
 
         Raises:
             ValueError: The data does not match the annotation. The error names the field.
         """
         if type(data) is bytes:
+            if data and not data[0]:  # no JSON begins with a zero byte
+                data = without_schema_id(data)
             if _TAG_START not in data or data.find(_QUOTED_TAG) < 0:
                 return self._read(data)
             if data.startswith(self._own_heads):
@@ -402,6 +404,21 @@ class Json(Generic[T]):
         else:
             schema = msgspec.json.schema(self._annotation, schema_hook=of_nested)
         return schema | {"$defs": schema.get("$defs", {}) | definitions} if definitions else schema
+
+
+def without_schema_id(data: bytes) -> bytes:
+    """Return the JSON object or array behind a schema's prefix. Raises ValueError for anything else, since
+    one byte of Avro may also be a JSON number.
+    """
+    from millpond.wire.schemas.framing import HEAD_BYTES  # noqa: PLC0415 - most programs have no schemas
+
+    payload = data[HEAD_BYTES:]
+    if payload.strip()[:1] + payload.rstrip()[-1:] not in (b"{}", b"[]"):
+        raise ValueError(
+            "it is not JSON, and begins as a record with a registered schema does; read such records with "
+            "Avro, Protobuf or JsonSchema of millpond.serde"
+        )
+    return payload
 
 
 class TaskJson(Json[T]):
