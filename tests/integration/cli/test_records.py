@@ -362,3 +362,20 @@ def test_the_last_records_are_those_of_all_partitions_in_the_order_of_time(cli: 
                 assert following.stdout.readline() == b"new\n"
             finally:
                 following.terminate()
+
+
+def test_a_search_prints_and_counts_only_matching_records(cli):
+    topic = cli.topic()
+    lines = [
+        f'k{n % 10}|{{"n": {n}, "state": "{"Failed" if n % 50 == 1 else "done"}"}}\n' for n in range(200)
+    ]
+    produced(cli, topic, "".join(lines).encode(), "--key-separator", "|", "--partition", "0")
+
+    def found(*options):
+        return [json.loads(line)["n"] for line in cli.text("consume", topic, *options).splitlines()]
+
+    assert found("--key", "k7") == list(range(7, 200, 10))
+    assert found("--field", "state=failed") == found("--contains", "FAIL") == [1, 51, 101, 151]
+    assert found("--key", "k1", "--field", "state=failed", "--field", "n=51") == [51]
+    assert found("--contains", "fail", "--max-records", "2") == [1, 51]
+    assert found("--contains", "fail", "--last", "2") == [101, 151]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
@@ -57,3 +58,29 @@ def test_avro_is_produced_and_consumed_as_json(cli, tmp_path):
     cli.run("produce", copy, "--input", "json", stdin=cli.run("consume", topic, "-o", "json").stdout)
     stored = cli.run("consume", copy, "--exact").stdout
     assert (stored[:1], stored[5:]) == (b"\0", b"\x0e")
+
+
+def fare(*names):
+    return {"type": "record", "name": "Fare", "fields": [{"name": name, "type": "long"} for name in names]}
+
+
+def test_a_line_from_a_cluster_with_other_schema_ids_keeps_its_meaning_or_is_rejected(cli, tmp_path):
+    topic, plain, file = cli.topic(schema="required"), cli.topic(), tmp_path / "fare.avsc"
+    file.write_text(json.dumps(fare("seat", "cents")))
+    (version,) = cli.json("schema", "register", f"{topic}-value", str(file))
+    prefix = b"\0" + version["id"].to_bytes(4, "big")
+
+    def line(payload, **fields):
+        data = {"base64": b64encode(prefix + payload).decode()}
+        return json.dumps({"value": data, "key": data, **fields}).encode()
+
+    meant = {"cents": 1, "seat": 2}
+    swapped = line(b"\x02\x04", decoded=meant)
+    cli.run("produce", topic, "--input", "json", stdin=swapped)
+    assert [it["decoded"] for it in cli.json("consume", topic, "--field", "seat=2")] == [meant]
+    assert cli.json("consume", topic)[0]["decoded_key"] == {"seat": 1, "cents": 2}
+
+    cli.refusal("produce", plain, "--input", "json", stdin=swapped)
+    cli.refusal("produce", plain, "--input", "json", stdin=line(b"\x02\x04", decoded_key=meant))
+    cli.run("produce", plain, "--input", "json", stdin=line(b'{"id":7}', decoded={"id": 7}))
+    assert cli.run("consume", plain, "--exact").stdout == b'{"id":7}'

@@ -18,6 +18,7 @@ from millpond._core.admin.failure_kinds import kind_of_reason as kind_of_reason 
 from millpond._core.admin.found_records import with_epoch
 from millpond._core.admin.matching import has_field as has_field  # noqa: PLC0414 - its public place
 from millpond._core.admin.matching import has_text as has_text  # noqa: PLC0414 - its public place
+from millpond._core.admin.matching import record_matches as record_matches  # noqa: PLC0414 - its public place
 from millpond._core.admin.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
 from millpond._core.admin.scans import Piece, Span, foreign_cursor, in_turn, merged, spans_of
 from millpond._core.admin.scans import Scan as Scan  # noqa: PLC0414 - its public place

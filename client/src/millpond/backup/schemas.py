@@ -61,7 +61,12 @@ async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[s
         if each["id"] in there:
             found, _ = await admin.get_schema_by_id(each["id"])
             if (found.kind, found.text) != (each["kind"], each["schema"]):
-                return f"schema id {each['id']} of {each['subject']} belongs to a different schema here"
+                return (
+                    f"schema id {each['id']} of {each['subject']} belongs to a different schema here. "
+                    "Restore into an empty cluster, such as that of `millpond up`. To copy a topic from "
+                    "there, register its schema here, create it with `--config schema=required`, and pipe "
+                    "`millpond consume TOPIC -o json` into `millpond produce TOPIC --input json`"
+                )
     return None
 
 

@@ -69,6 +69,9 @@ class Columns:
     numbers: Sequence[int] = ()
     """The position of each record in the input, counted from 1, such as its line number. Empty if there is no
     input."""
+    decoded: Sequence[bytes | None] | None = None
+    """The JSON that each value has meant where it was read, if the input tells that."""
+    decoded_keys: Sequence[bytes | None] | None = None
 
     @classmethod
     def of(cls, records: Sequence[Parsed], numbers: Sequence[int] = ()) -> Columns:
@@ -85,6 +88,8 @@ class Columns:
             [record.headers for record in records] if any(r.headers for r in records) else None,
             timestamps,
             numbers,
+            [record.decoded for record in records] if any(r.decoded for r in records) else None,
+            [record.decoded_key for record in records] if any(r.decoded_key for r in records) else None,
         )
 
     def until(self, end: int) -> Columns:

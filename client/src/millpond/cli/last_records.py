@@ -7,9 +7,9 @@ record left that could be among the last.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from millpond._core.admin.scans import cursor_of, spans_of
 from millpond._core.consumer.record_batch import RecordBatch
@@ -19,10 +19,19 @@ if TYPE_CHECKING:
     from millpond import Client
 
 Stored = Record[bytes | None, bytes | None]
+Search = Callable[[Sequence[Stored]], Awaitable[list[Stored]]]
+"""Returns the records that match."""
+
+EACH_MAX: Final = 1 << 20
+"""The most records that a step asks one partition for. A step also bounds the bytes that it reads."""
 
 
 async def last_records(
-    client: Client, starts: Mapping[TopicPartition, int], ends: Mapping[TopicPartition, int], count: int
+    client: Client,
+    starts: Mapping[TopicPartition, int],
+    ends: Mapping[TopicPartition, int],
+    count: int,
+    search: Search | None = None,
 ) -> list[Stored]:
     """Return the last `count` records between these offsets, the oldest first. Partitions are merged by the
     records' timestamps, and each keeps its own order.
@@ -32,7 +41,8 @@ async def last_records(
     each = count
     while cursor is not None:
         step = await client.admin.scan_records(cursor, backward=True, each=each)
-        read = _by_partition([*newest, *step.items])
+        found = step.items if search is None else await search(step.items)
+        read = _by_partition([*newest, *found])
         merged = heapq.merge(*read.values(), key=lambda record: record.timestamp, reverse=True)
         newest = list(islice(merged, count))
         kept = _by_partition(newest)
@@ -42,7 +52,7 @@ async def last_records(
         rest = step.rest(len(step.items))
         spans = {} if rest is None else spans_of(rest)
         cursor = cursor_of({key: span for key, span in spans.items() if key not in finished})
-        each *= 2  # a step bounds what it reads
+        each = min(2 * each, EACH_MAX)
     return newest[::-1]
 
 
@@ -53,14 +63,15 @@ def _by_partition(records: Iterable[Stored]) -> dict[TopicPartition, list[Stored
     return found
 
 
-def batch_of(record: Stored) -> RecordBatch[bytes | None, bytes | None]:
-    """Return a batch of one record, as the formatters take it."""
+def batch_of(*records: Stored) -> RecordBatch[bytes | None, bytes | None]:
+    """Return a batch of records of one partition, as the formatters take it."""
+    last = records[-1]
     return RecordBatch(
-        TopicPartition(record.topic, record.partition),
-        [record.value],
-        [record.offset],
-        [record.timestamp],
-        keys=[record.key],
-        headers=[record.headers],
-        next_offset=record.offset + 1,
+        TopicPartition(last.topic, last.partition),
+        [record.value for record in records],
+        [record.offset for record in records],
+        [record.timestamp for record in records],
+        keys=[record.key for record in records],
+        headers=[record.headers for record in records],
+        next_offset=last.offset + 1,
     )

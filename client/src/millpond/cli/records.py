@@ -2,7 +2,7 @@
 
 `produce --input json` reads what `consume -o json` writes: key, value, headers and timestamp are preserved.
 Topic, partition and offset are printed but not read, because the producer chooses where a record goes.
-`decoded`, the JSON form of a value with a schema, is not read either, since `value` has the exact bytes.
+`decoded` and `decoded_key` are the JSON forms of a value and a key with a schema; see `schema_copies`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FIELDS: Final = ("topic", "partition", "offset", "timestamp", "key", "value", "h
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _LINE_BREAK: Final = re.compile(rb"[\r\n]\s*")
 """A line break with its indentation. Valid JSON has none inside a string."""
-_FIELDS: Final = frozenset((*FIELDS, "decoded"))
+_FIELDS: Final = frozenset((*FIELDS, "decoded", "decoded_key"))
 
 _encode = json.JSONEncoder(check_circular=False).encode
 """Encodes JSON in ASCII, because JSON allows U+2028 in text, and some readers take it for a line end."""
@@ -45,6 +45,8 @@ class Parsed(NamedTuple):
     value: bytes | None
     headers: tuple[tuple[str, bytes], ...]
     timestamp: int | None
+    decoded: bytes | None = None
+    decoded_key: bytes | None = None
 
 
 # --- writing -------------------------------------------------------------------------------------------
@@ -71,7 +73,7 @@ def json_of_headers(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
 
 
 def objects_of(
-    batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()
+    batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = (), decoded_keys: Decoded = ()
 ) -> Iterator[dict[str, Any]]:
     """Return each record of the batch as an object for JSON and YAML."""
     topic = batch.topic
@@ -91,20 +93,24 @@ def objects_of(
     )
     if tuple(fields) != FIELDS:
         objects = ({field: whole[field] for field in fields} for whole in objects)
+    return _with_field(_with_field(objects, "decoded", decoded), "decoded_key", decoded_keys)
+
+
+def _with_field(objects: Iterator[dict[str, Any]], name: str, decoded: Decoded) -> Iterator[dict[str, Any]]:
     if not any(decoded):
         return objects
     pairs = zip(objects, decoded, strict=True)
-    return (one if text is None else one | {"decoded": json.loads(text)} for one, text in pairs)
+    return (one if text is None else one | {name: json.loads(text)} for one, text in pairs)
 
 
-def json_lines(batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()) -> bytes:
+def json_lines(batch: Batch, fields: Sequence[str] = FIELDS, *decoded: Decoded) -> bytes:
     """Return a JSON line for each record of the batch."""
-    return "".join(f"{_encode(one)}\n" for one in objects_of(batch, fields, decoded)).encode("ascii")
+    return "".join(f"{_encode(one)}\n" for one in objects_of(batch, fields, *decoded)).encode("ascii")
 
 
-def yaml_documents(batch: Batch, fields: Sequence[str] = FIELDS, decoded: Decoded = ()) -> bytes:
+def yaml_documents(batch: Batch, fields: Sequence[str] = FIELDS, *decoded: Decoded) -> bytes:
     """Return a YAML document for each record of the batch."""
-    return "".join(map(yaml_document, objects_of(batch, fields, decoded))).encode("ascii")
+    return "".join(map(yaml_document, objects_of(batch, fields, *decoded))).encode("ascii")
 
 
 def plain_lines(batch: Batch, fields: Sequence[str] = ("value",), decoded: Decoded = ()) -> bytes:
@@ -196,6 +202,8 @@ def parse_json(line: bytes) -> Parsed:
         bytes_of(record["value"], '"value"'),
         headers_of_json(record.get("headers")),
         timestamp,
+        _encode(record["decoded"]).encode() if "decoded" in record else None,
+        _encode(record["decoded_key"]).encode() if "decoded_key" in record else None,
     )
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 SEND_RECORDS_MAX: Final = 50_000
 """The most records that are handed to the producer at once. A piece of many empty lines could have more."""
 
-Encode = Callable[[Sequence[bytes | None]], Awaitable[Mapping[int, bytes | InvalidRecord]]]
-"""`JsonConverter.from_json` for the topic."""
+Encode = Callable[[Columns], Awaitable[Mapping[int, bytes | InvalidRecord]]]
+"""`schema_copies.encoded_values` for the topic."""
 
 
 class BadInput(click.ClickException):
@@ -86,7 +86,7 @@ async def stream(
         for start in range(0, len(texts), SEND_RECORDS_MAX):
             part = texts[start : start + SEND_RECORDS_MAX]
             columns, refused = columns_of(part, form, tally.read + 1)
-            if not records.is_exact and (encoded := await encode(columns.values)):
+            if not records.is_exact and (encoded := await encode(columns)):
                 columns, mismatch = columns.encoded(encoded)
                 refused = mismatch or refused
             await sender.send(columns)

@@ -288,6 +288,7 @@ def test_the_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) 
         ("produce t --acks some", "--acks"),
         ("produce t --compression snappy", "--compression"),
         ("produce t --key a --key-separator :", "exclude each other"),
+        ("consume t --group g --key a", "--group excludes a search"),
         ("produce t --input json --key a", "omit --key and --key-separator"),
         ("produce t --header h", "'h' is not of the form NAME=VALUE"),
         ("consume", "TOPIC"),

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from millpond import TopicPartition
-from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
+from millpond.admin.scans import Cursor, Scan, cursor_of, record_matches
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.gateways import TopicView, find_topic, topic_mark_of, view_of, with_priorities
@@ -198,15 +198,11 @@ def _is_header(wanted: str, name: str, value: bytes) -> bool:
 
 
 def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
-    if wanted.key is not None and record.key != wanted.key.encode():
-        return False
     headers = record.headers.multi_items()
     if wanted.header is not None and not any(_is_header(wanted.header, *each) for each in headers):
         return False
-    header_lines = (b"%s: %s" % (name.encode(), value) for name, value in headers)
-    return has_field(wanted.field, decoded or record.value) and has_text(
-        wanted.text, record.key, decoded or record.value, *header_lines
-    )
+    key = None if wanted.key is None else wanted.key.encode()
+    return record_matches(record, decoded, key=key, field=wanted.field, text=wanted.text)
 
 
 async def browse(gateway: Gateway, call: HttpCall) -> Browsed:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from unicodedata import category, normalize
 
 from millpond._core.admin.json_size import check_size
+from millpond.wire.records.record import Record
 
 ESCAPINGS_MAX: Final = 3
 """How often a text is unescaped. JSON in a string of JSON, as in Celery's messages, is escaped twice."""
@@ -86,6 +87,19 @@ def has_field(field: str, value: bytes | None) -> bool:
     not parsed, and has no fields.
     """
     return not field or _has_field(field, value, _folded)
+
+
+def record_matches(
+    record: Record[Any, Any], decoded: bytes | None, *, key: bytes | None, field: str, text: str
+) -> bool:
+    """Whether a record has all of this: the whole `key`, unless that is None; the `field`, as in `has_field`;
+    and the `text` in its key, value or headers. `decoded` is the JSON of a value that has a schema.
+    """
+    if key is not None and record.key != key:
+        return False
+    value = decoded or record.value
+    header_lines = (b"%s: %s" % (name.encode(), it) for name, it in record.headers.multi_items())
+    return has_field(field, value) and has_text(text, record.key, value, *header_lines)
 
 
 def has_exact_field(field: str, value: bytes | None) -> bool:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
@@ -21,6 +23,7 @@ from millpond.cli.values import TIMES, position
 
 if TYPE_CHECKING:
     from millpond import Client, Consumer, TopicPartition
+    from millpond.cli.last_records import Search, Stored
 
 BUFFER_BYTES: Final = 8 << 20
 """The limit for records that are read ahead: enough for a fast reader, and little for a slow one."""
@@ -28,7 +31,7 @@ LAST_MAX: Final = 10_000
 """The most records of --last, which are all held in memory."""
 
 Start = int | datetime | Literal["beginning", "end"]
-Formatter = Callable[[Any, Decoded], bytes]
+Formatter = Callable[[Any, Decoded, Decoded], bytes]
 Until = int | datetime | Literal["end"]
 
 
@@ -78,6 +81,15 @@ def _parse_fields(
     type=click.IntRange(1, LAST_MAX),
     help="Print the last N records across all partitions, oldest first. With --follow, keep reading.",
 )
+@click.option("--key", metavar="K", help="Print only records with exactly this key.")
+@click.option(
+    "--field",
+    "json_fields",
+    multiple=True,
+    metavar="PATH[=VALUE]",
+    help="Print only records whose value has this JSON field, such as order.status=failed. Can be repeated.",
+)
+@click.option("--contains", metavar="TEXT", help="Print only records with TEXT in the key, value or headers.")
 @click.option("--max-records", type=click.IntRange(min=0), metavar="N", help="Stop after N records.")
 @click.option(
     "--follow/--no-follow",
@@ -116,6 +128,9 @@ def command(
     start: Start,
     until: Until | None,
     last: int | None,
+    key: str | None,
+    json_fields: tuple[str, ...],
+    contains: str | None,
     max_records: int | None,
     follow: bool | None,
     fields: tuple[str, ...] | None,
@@ -131,7 +146,10 @@ def command(
     Control characters are escaped on a terminal; pipes and files receive raw bytes.
 
     Avro and Protobuf values are printed as JSON. With -o json, "decoded" holds the JSON and "value" holds the
-    bytes.
+    bytes. A key with a schema also has "decoded_key".
+
+    --key, --field and --contains search as the console does. --field and --contains ignore case, and look
+    into Avro and Protobuf values. A record must match all of them. --last and --max-records count matches.
 
     With --group, --from applies only to partitions without a committed offset. Offsets of printed records are
     committed every second and on exit.
@@ -142,6 +160,7 @@ def command(
     Examples:
       millpond consume orders
       millpond consume orders --last 10
+      millpond consume orders --key customer-7 --field status=failed --no-follow
       millpond consume orders --follow --from end
       millpond consume orders --from -1h --print timestamp,key,value
       millpond consume orders --partition 0 --from 1200 --max-records 10 -o json
@@ -151,6 +170,9 @@ def command(
       millpond consume orders --group billing --follow
     """
     _check_exclusions(group, partitions, until, follow=follow)
+    is_search = key is not None or bool(json_fields) or contains is not None
+    if is_search and group is not None:
+        raise click.UsageError("--group excludes a search, which would commit records without printing them")
     if last is not None:
         _check_exclusions_of_last(isolation)
         follow = bool(follow)
@@ -173,7 +195,10 @@ def command(
     }
 
     async def work(client: Client) -> None:
-        lines = _with_decoding(client, formatter, decodes=not exact and "value" in (fields or FIELDS))
+        printed = () if exact else fields or FIELDS
+        decodes_keys = common.as_objects and "key" in printed
+        lines = _with_decoding(client, formatter, decodes="value" in printed, decodes_keys=decodes_keys)
+        search = _search(client, key, json_fields, contains or "") if is_search else None
         if isinstance(until, int) and (time := time_resembling(until)):
             highest = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
             if until > max(highest.values(), default=0):
@@ -181,15 +206,15 @@ def command(
                 options["stop"] = "end"  # reads the same records, without a second warning from the SDK
         ends: dict[TopicPartition, int] = {}
         if last is not None:
-            ends = await _print_last(client, topic, partitions, last, lines=lines, sink=sink)
+            ends = await _print_last(client, topic, partitions, last, lines=lines, sink=sink, search=search)
             if not follow:
                 return
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(sink.closed(), name="watching standard output")
             async with client.consumer(topic, **options) as consumer:
-                for key, end in ends.items():  # records may have come since the last ones were read
-                    await consumer.seek(*key, offset=end)
-                await _print_records(consumer, max_records, lines, sink, commits=group is not None)
+                for place, end in ends.items():  # records may have come since the last ones were read
+                    await consumer.seek(*place, offset=end)
+                await _print_records(consumer, max_records, lines, sink, search, commits=group is not None)
             watching.cancel()
 
     with_client(common, work)
@@ -231,27 +256,47 @@ def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> For
     field = "value" if fields is None else ",".join(fields)
     if field not in ("value", "key"):
         raise click.UsageError("--exact prints only values, or only keys with --print key")
-    return lambda batch, _: exact_bytes(batch, field)
+    return lambda batch, _values, _keys: exact_bytes(batch, field)
 
 
 def _formatter(common: CommonOptions, fields: Sequence[str] | None) -> Formatter:
     if common.as_objects:
         objects = json_lines if common.output == "json" else yaml_documents
-        return lambda batch, decoded: objects(batch, fields or FIELDS, decoded)
-    return lambda batch, decoded: plain_lines(batch, fields or ("value",), decoded)
+        return lambda batch, decoded, keys: objects(batch, fields or FIELDS, decoded, keys)
+    return lambda batch, decoded, _keys: plain_lines(batch, fields or ("value",), decoded)
 
 
 def _with_decoding(
-    client: Client, formatter: Formatter, *, decodes: bool
+    client: Client, formatter: Formatter, *, decodes: bool, decodes_keys: bool
 ) -> Callable[[Any], Awaitable[bytes]]:
     from millpond.converter import JsonConverter  # noqa: PLC0415 - the help needs no SDK
 
     converter = JsonConverter(client)
 
     async def lines(batch: Any) -> bytes:
-        return formatter(batch, await converter.to_json(batch.values) if decodes else ())
+        values = await converter.to_json(batch.values) if decodes else ()
+        return formatter(batch, values, await converter.to_json(batch.keys) if decodes_keys else ())
 
     return lines
+
+
+def _search(client: Client, key: str | None, fields: Sequence[str], text: str) -> Search:
+    from millpond.admin.scans import has_field, record_matches  # noqa: PLC0415 - the help needs no SDK
+    from millpond.converter import JsonConverter  # noqa: PLC0415 - as above
+
+    converter = JsonConverter(client)
+    key_bytes = None if key is None else os.fsencode(key)
+
+    async def search(records: Sequence[Stored]) -> list[Stored]:
+        decoded = await converter.to_json([record.value for record in records]) if fields or text else ()
+        return [
+            record
+            for record, its_json in zip_longest(records, decoded)
+            if record_matches(record, its_json, key=key_bytes, field="", text=text)
+            and all(has_field(field, its_json or record.value) for field in fields)
+        ]
+
+    return search
 
 
 async def _print_last(
@@ -262,6 +307,7 @@ async def _print_last(
     *,
     lines: Callable[[Any], Awaitable[bytes]],
     sink: Sink,
+    search: Search | None,
 ) -> dict[TopicPartition, int]:
     """Print the last records, and return the offsets at which the partitions have ended."""
     from millpond.cli.last_records import batch_of, last_records  # noqa: PLC0415 - the help needs no SDK
@@ -269,7 +315,7 @@ async def _print_last(
     ends = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
     starts = await client.admin.list_offsets(topic, partitions=partitions or None)
     starts = {key: starts.get(key, end) for key, end in ends.items()}  # a partition may be newer than `ends`
-    for record in await last_records(client, starts, ends, count):
+    for record in await last_records(client, starts, ends, count, search):
         await sink.write(await lines(batch_of(record)))
     return ends
 
@@ -279,14 +325,22 @@ async def _print_records(
     records_max: int | None,
     lines: Callable[[Any], Awaitable[bytes]],
     sink: Sink,
+    search: Search | None,
     *,
     commits: bool,
 ) -> None:
     """Print up to `records_max` records."""
+    from millpond.cli.last_records import batch_of  # noqa: PLC0415 - the help needs no SDK
+
     left = sys.maxsize if records_max is None else records_max
     if not left:
         return
-    async for batch in consumer.batches():
+    async for read in consumer.batches():
+        batch = read
+        if search is not None:
+            if not (found := await search(read.records())):
+                continue
+            batch = batch_of(*found)
         count = min(left, len(batch))
         if count:
             await sink.write(await lines(batch if count == len(batch) else batch.slice(0, count)))

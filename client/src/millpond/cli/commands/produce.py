@@ -21,6 +21,7 @@ from millpond.cli.inputs import FORMS, Input, check_name_fits_lines
 from millpond.cli.output import say
 from millpond.cli.progress import InputBar
 from millpond.cli.scheduling import ScheduleCounts, ScheduledSender, Times, scheduling
+from millpond.cli.schema_copies import encoded_values
 from millpond.cli.sending import BadInput, SendCounts, Sender, stream
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
 from millpond.cli.streams import Source
@@ -129,7 +130,8 @@ def command(
 
     With json, each object contains "value" and optionally "key", "headers" and "timestamp", as printed by
     `consume -o json`. Keys and values are strings, {"base64": "…"} for other bytes, or null. Headers are an
-    object or [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
+    object or [name, value] pairs. "topic", "partition" and "offset" are ignored. If the schema ID in a value
+    does not give its "decoded" in this cluster, that is encoded with the topic's schema, or else rejected.
 
     With csv, the header is the first row that fills every column. A comma, semicolon, tab or pipe needs no
     --delimiter. Cells remain strings, so they do not match Avro numeric types. Repeated headers are
@@ -192,7 +194,7 @@ def _produce(
 
         async def work(client: Client) -> None:
             await _check_topic(client, topic, where["partition"])
-            encode = partial(JsonConverter(client).from_json, topic)
+            encode = partial(encoded_values, JsonConverter(client), topic)
             progress = InputBar(fd)
             making = client.producer(**options, delivery_timeout=timeout)
             async with making as producer, asyncio.TaskGroup() as tasks:
