@@ -41,6 +41,9 @@ type Consumer struct {
 	member   *member
 	missed   map[partitionID]bool // where records were read that can no longer be committed
 	readOn   bool                 // a record was returned since the last of those was lost
+
+	parentsCheckedAt time.Time
+	parentOffsets    map[partitionID]int64 // as of that check
 }
 
 type position struct {
@@ -65,6 +68,8 @@ type cursor struct {
 	link       *fetchLink
 	handle     uint32
 	isSuspect  bool // a batch at this offset was damaged once
+
+	finishedAncestors map[ancestor]bool // those that checkParents has found to be
 	retrying
 }
 
@@ -160,6 +165,8 @@ func (c *Client) NewConsumer(
 	k.goroutines.Go(func() { k.loop(k.step) })
 	if k.member != nil {
 		k.member.begin(k)
+	} else {
+		k.goroutines.Go(k.watchParents)
 	}
 	shutDown := sync.OnceValue(k.shutDown)
 	disown, err := c.own(stageConsumers, shutDown)
@@ -394,6 +401,7 @@ func (k *Consumer) drop(c *cursor) {
 	}
 	c.isGone = true
 	delete(k.cursors, c.id)
+	k.leaveChildren(c)
 	k.progress.notify()
 }
 

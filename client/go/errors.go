@@ -51,6 +51,7 @@ const (
 	ErrUnauthenticated    = Code(pb.ErrorCode_ERROR_CODE_UNAUTHENTICATED)
 	ErrForbidden          = Code(pb.ErrorCode_ERROR_CODE_FORBIDDEN)
 	ErrQuotaExceeded      = Code(pb.ErrorCode_ERROR_CODE_QUOTA_EXCEEDED)
+	ErrTopicGrown         = Code(pb.ErrorCode_ERROR_CODE_TOPIC_GROWN)
 	ErrTooManyKeys        = Code(pb.ErrorCode_ERROR_CODE_TOO_MANY_KEYS)
 	ErrUnknownJob         = Code(pb.ErrorCode_ERROR_CODE_UNKNOWN_JOB)
 	ErrUnknownTask        = Code(pb.ErrorCode_ERROR_CODE_UNKNOWN_TASK)
@@ -68,7 +69,7 @@ func (c Code) Error() string { return strings.TrimPrefix(pb.ErrorCode(c).String(
 
 // The test vectors keep these two equal to the brokers' table.
 var (
-	retriableCodes = codeSet(10, 11, 12, 13, 16, 18, 21, 27, 28, 33, 34, 37, 38, 39, 42, 45)
+	retriableCodes = codeSet(10, 11, 12, 13, 16, 18, 21, 27, 28, 33, 34, 37, 38, 39, 42, 45, 63)
 	unknownCodes   = codeSet(11, 14, 17, 18, 19, 20, 27, 33, 36, 44, 62)
 )
 

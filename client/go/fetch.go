@@ -45,6 +45,9 @@ func (k *Consumer) step(v *view, now time.Time) time.Duration {
 		if c.link != nil || !c.isReady || c.isRevoked || k.err != nil || now.Before(c.retryAt) {
 			continue
 		}
+		if len(k.unfinished(v, c)) > 0 {
+			continue
+		}
 		if leader == 0 {
 			k.warner.note(errNoLeader)
 			continue

@@ -166,7 +166,7 @@ func (m *member) attend() *Error {
 	err := m.join()
 	for err == nil && !m.isLeaving {
 		m.heartbeat()
-		for _, duty := range []func() *Error{m.join, m.place, m.commit, m.confirm, m.checkLink} {
+		for _, duty := range []func() *Error{m.join, m.place, m.commit, m.confirm, m.checkParents, m.checkLink} {
 			if err == nil {
 				err = duty()
 			}

@@ -221,6 +221,9 @@ func (d Delivery) Wait(ctx context.Context) (Ack, error) {
 			return Ack{}, timedOut(ctx, "the delivery", d.batch.delayCause()).withOutcome(true)
 		}
 	}
+	if d.batch.places != nil {
+		return d.batch.places[d.index].Wait(ctx)
+	}
 	for _, part := range d.batch.parts {
 		if d.index < part.count {
 			return Delivery{part, d.index}.Wait(ctx)
@@ -286,12 +289,13 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 		return Delivery{}, err
 	}
 	b := partition.openBatch()
-	if b == nil || b.size > fullAt {
+	placedBy := uint32(len(to.topic.Partitions))
+	if b == nil || b.size > fullAt || b.placedBy != placedBy {
 		if b != nil {
 			b.seal(p.compression)
 		}
 		b = p.newBatch(partition, time.Now().Add(p.deliveryTimeout))
-		b.firstRecord = p.records + 1
+		b.firstRecord, b.placedBy = p.records+1, placedBy
 		partition.batches, p.busy[partition] = append(partition.batches, b), true
 		p.wake.raise()
 	}
@@ -306,6 +310,8 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	partition.lastRecord = p.records
 	if r.Key != nil && s.partition == nil && !s.isJob {
 		b.keyWriter = pb.KeyWriter_KEY_WRITER_SDK
+	} else if r.Key != nil {
+		b.chosen = append(b.chosen, b.count-1)
 	}
 	b.patience = max(b.patience, patienceOf(r, s))
 	if b.enqueued = append(b.enqueued, isEnqueued); b.size > fullAt {

@@ -75,6 +75,9 @@ func scheduleShard(v *view, topic *pb.Topic, message *pb.MessageToSchedule) (int
 	if err != nil {
 		return 0, err
 	}
+	for _, a := range ancestors(topic, uint32(number)) { // so that a growth changes nothing here
+		number = int(a.id.number)
+	}
 	return v.shard(topic.Name + "/partition " + strconv.Itoa(number)), nil
 }
 

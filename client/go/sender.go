@@ -33,6 +33,8 @@ type outBatch struct {
 	patience                time.Duration
 
 	keyWriter pb.KeyWriter // whether the topic's key_hash has placed one of its records (rule 84)
+	placedBy  uint32       // how many partitions the topic had when the records were placed (rule 86)
+	chosen    []int        // the keyed records that were not placed by key_hash, and so never move
 
 	isNumbered bool
 	sequence   int32
@@ -42,10 +44,11 @@ type outBatch struct {
 	unknown    bool // an attempt may have been written
 	isDone     bool
 
-	done  chan struct{} // once it is closed, these three no longer change
-	ack   Ack
-	err   *Error
-	parts []*outBatch // it was split into these
+	done   chan struct{} // once it is closed, these no longer change
+	ack    Ack
+	err    *Error
+	parts  []*outBatch // it was split into these
+	places []Delivery  // by record, if the parts are for several partitions
 }
 
 // outPartition has a partition's batches in order. Finished ones stay behind an unfinished one, so that a
@@ -90,6 +93,7 @@ type produceLink struct {
 
 func (p *Producer) step(v *view, now time.Time) time.Duration {
 	p.heldFor = 0
+	undecided := p.placeAgain(v)
 	for partition := range p.busy {
 		p.expire(partition, v, now)
 		if partition.inFlight == 0 {
@@ -104,7 +108,9 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 			partition.failures = 0
 			delete(p.busy, partition)
 		} else if !partition.isDraining && partition.gap == nil && !now.Before(partition.retryAt) {
-			p.transmit(partition, v, now)
+			if !partition.waitsForAncestor(v, undecided) {
+				p.transmit(partition, v, now)
+			}
 		}
 	}
 	for _, l := range p.links {
@@ -214,6 +220,7 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 				Batch:     b.data,
 				Follows:   follows,
 				KeyWriter: b.keyWriter,
+				PlacedBy:  b.placedBy,
 			})
 			if len(l.request.Batches) == 1 {
 				l.backpressure.sent(pendingRequest{b.attempt, now})
@@ -367,6 +374,7 @@ func (p *Producer) answered(b *outBatch, result *pb.ProduceResult) {
 	}
 	err := errorOf(result.Error)
 	b.detach(err.unknown && err.Code != ErrOutOfOrderSequence)
+	b.unknown = b.unknown && err.Code != ErrTopicGrown // which is final for all attempts
 	first := slices.IndexFunc(partition.batches, func(other *outBatch) bool { return !other.isDone })
 	switch {
 	case b != partition.batches[first] || (err.Code == ErrOutOfOrderSequence && partition.isDraining):
@@ -411,8 +419,12 @@ func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool 
 	for start, end := 0, 0; start < b.count; start = end {
 		part := p.newBatch(partition, b.deadline)
 		part.patience, part.keyWriter = pinned, b.keyWriter
+		part.firstRecord, part.placedBy = b.firstRecord, b.placedBy
 		for ; end < b.count && end-start < most && isBad[end] == isBad[start]; end++ {
 			r := &decoded.records[end]
+			if _, isChosen := slices.BinarySearch(b.chosen, end); isChosen {
+				part.chosen = append(part.chosen, end-start)
+			}
 			part.columns.add(r, r.Timestamp.UnixMilli())
 			part.size += r.size()
 		}

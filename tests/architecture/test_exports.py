@@ -52,6 +52,7 @@ ERRORS = [
     "MillpondError",
     "MirrorFenced",
     "ErasureIncomplete",
+    "TopicGrown",
     "NotADataDirectory",
     "NotController",
     "NotEnoughBrokers",

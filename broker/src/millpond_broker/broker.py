@@ -667,6 +667,7 @@ class Broker:
         session.is_priority_topic = self.queues().priorities.is_priority_topic
         session.check_priority = self.queues().priorities.check_batch
         session.has_space = self._reserve.has_room
+        session.topic_of = self.queues().growth.topic_of
         self.metrics.produce_streams += 1
         self._streams[session] = current().client_id
         try:

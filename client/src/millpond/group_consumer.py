@@ -58,6 +58,7 @@ from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
 from millpond._transport.consumer.giving_up import PartitionReleaser
 from millpond._transport.consumer.group_end import GroupEnd
+from millpond._transport.consumer.group_progress import GroupProgress
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
 from millpond._transport.consumer.run import Run
@@ -224,12 +225,18 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             holds=self._member.holds,
             fail=self._fail,
         )
+        new_progress = partial(
+            GroupProgress, self._connection, self._member, self._wake_all, is_uncommitted=self._is_uncommitted
+        )
+        self._group_progress = new_progress()
+        self._parents.group_stop = self._stop_in
         self._group_end = GroupEnd(
             self._connection,
             self._member,
             self._assignment,
             self._record_reader,
             self._fetcher,
+            progress=new_progress(),
             ask=self._offset_questions,
             changed=self._wake_all,
         )
@@ -434,6 +441,16 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 # records in between.
                 self._member.commit({partition: position}, self._log_commit_error)
         self._wake_all()
+
+    def _stop_in(self, partition: Partition) -> int | None:
+        return None if self._stop is None else self._group_end.stops.get(partition, 0)
+
+    def _follow_parents(self) -> None:
+        # Automatic commits and transactions cover all partitions at once, and `read_all` has no order.
+        if self._assignment.given_up_from and not (self._binding.is_auto or self._binding.producer):
+            waits = self._parents.waits_in(self._connection.view) if self._collected is None else []
+            self._assignment.rewind_children(waits)
+        super()._follow_parents()
 
     def _is_from_earlier_leader(self, key: TopicPartition, position: Position) -> bool:
         topic = self._connection.view.topics.get(key.topic)
@@ -737,7 +754,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         while True:
             batch = await self._next_batch(self._connection.deadline(self._session_timeout + COMMIT_SECONDS))
             if batch is None:
-                if self.finished or (collected and self._record_reader.finished and not self._is_fenced()):
+                has_own = all(it.fetched_all or it.is_held for it in self._fetcher.cursors.values())
+                if self.finished or (
+                    collected and has_own and not (self._fetcher.buffer or self._is_fenced())
+                ):
                     return None
             elif batch := self._without_collected(batch):
                 return batch

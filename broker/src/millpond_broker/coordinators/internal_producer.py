@@ -24,6 +24,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.peers.control_messages import Coordinated, PostBatch, Reply
 from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.replication.cuts import check_placement, has_cuts
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 PRODUCE_SECONDS_MAX: Final = 3.0
@@ -56,19 +57,26 @@ class InternalProducer:
         if leader is None:
             raise BrokerNotReady(reason=f"{topic.name}-{partition} has no leader now")
         if leader == self._broker_id:
-            await self.append(topic_id, partition, batch)
+            await self._append_placed(topic_id, partition, batch)
         else:
             await self._others.ask(leader, PostBatch(topic_id, batch, partition))
 
     async def answer(self, question: PostBatch) -> Reply:
         """Append a batch for another broker."""
         try:
-            await self.append(question.topic_id, question.partition, question.batch)
+            await self._append_placed(question.topic_id, question.partition, question.batch)
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
         except TimeoutError:  # the other broker sends the batch again
             return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
         return Coordinated(b"")
+
+    async def _append_placed(self, topic_id: bytes, partition: int, batch: bytes) -> None:
+        """As `append`, but reject keys that a growth has moved to another partition (rule 85)."""
+        topic = self._metadata.image.topics.get(topic_id)
+        if topic is not None and has_cuts(topic):
+            check_placement(topic, self._partitions.find(topic_id, partition), batch, 0)
+        await self.append(topic_id, partition, batch)
 
     async def append(self, topic_id: bytes, partition: int, batch: bytes) -> None:
         """As `produce`, for a partition that this broker leads."""

@@ -20,6 +20,7 @@ from millpond_broker.core.cluster.early_warnings import Use
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
+    BeginGrowth,
     ChangePausedKeys,
     Command,
     CreateTopic,
@@ -114,7 +115,7 @@ def _is_growth(command: Command, image: MetadataImage) -> bool:
     match command:
         case CreateTopic():
             return not is_reserved_name(command.name) and command.name not in image.topic_ids
-        case AddPartitions() | ChangePausedKeys(pause=(_, *_)):
+        case AddPartitions() | BeginGrowth() | ChangePausedKeys(pause=(_, *_)):
             return True
         case SetTopicConfig() if command.topic_id in image.topics:
             current = dict(image.topics[command.topic_id].config_set)

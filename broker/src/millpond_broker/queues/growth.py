@@ -1,34 +1,41 @@
-"""Rejects more partitions for a topic that has keyed records (rule 82), or while a queue with an order has
-messages to settle (rule Q7).
+"""Decides whether a topic may get more partitions, and finishes the growths that keep its order (rules 82,
+85 and Q7).
 
-New partitions would get later messages of the same keys, which could overtake the earlier ones. Only the
-leader of a partition knows its end, and whether a worker asks for an order, so each leader is asked.
+New partitions get later messages of the same keys, which could overtake the earlier ones. Only the leader of
+a partition knows its end, and whether a worker asks for an order, so each leader is asked.
 
-The broker that gets the request to grow a topic calls `Growth.check`. `service.py` passes on the questions of
-other brokers.
+The broker that gets the request to grow a topic calls `Growth.check`, and the controller's `Growth.run` finds
+the cuts. `service.py` passes on the questions of other brokers.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from operator import is_not
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.feature_levels import GROWTH_LEVEL, ONCE_UPGRADED
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.image import TopicImage
-from millpond_broker.core.metadata.key_writers import may_have_hashed_keys
+from millpond_broker.core.metadata.commands import EndGrowth
+from millpond_broker.core.metadata.image import EMPTY, MetadataImage, TopicImage
+from millpond_broker.core.metadata.key_writers import has_kafka_writers, may_have_hashed_keys
 from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topics import check_may_grow
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.dispatchers import Dispatchers
+from millpond_broker.replication.cuts import committed_end
 from millpond_broker.replication.keyed_records import KeySearch
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -37,6 +44,9 @@ FOR_LEADER: Final = ""
 """As the group of a `Coordinate`, this marks a question to a partition's leader. No group has this name."""
 AT_ONCE: Final = 16
 """How many partitions are asked about at a time."""
+CUTS_SECONDS_MAX: Final = 1.5
+"""How long a growth holds producers back for each AT_ONCE partitions, before it is cancelled."""
+RETRY_SECONDS: Final = 0.1
 
 
 class _Count(NamedTuple):
@@ -63,8 +73,24 @@ class _Searched(NamedTuple):
     has_keys: bool
 
 
-_Question = Callable[[str, int], _Count | _Search]
-_CODEC: Final = EventCodec({"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched})
+class _FindCut(NamedTuple):
+    """Asks a partition's leader for a `_Cut`, once it has this version of the metadata."""
+
+    version: int
+    topic_id: str
+    partition: int
+
+
+class _Cut(NamedTuple):
+    offset: int
+
+
+_Request = _Count | _Search | _FindCut
+_Question = Callable[[str, int], _Request]
+_CODEC: Final = EventCodec(
+    {"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched}
+    | {"find-cut": _FindCut, "cut": _Cut}
+)
 
 
 class Growth:
@@ -85,8 +111,15 @@ class Growth:
         self._broker_id = broker_id
         self._search = KeySearch()
 
-    async def check(self, name: str, partitions: int, key_hash: str | None, *, reorders_keys: bool) -> None:
-        """Check that a topic may have this many partitions, and this hash if one is given.
+    def topic_of(self, topic_id: bytes) -> TopicImage | None:
+        """Return a topic from the latest metadata, by which this broker also finds its cuts."""
+        return self._metadata.image.topics.get(topic_id)
+
+    async def check(
+        self, name: str, partitions: int, key_hash: str | None, *, reorders_keys: bool
+    ) -> list[bytes]:
+        """Check that a topic may have this many partitions, and this hash if one is given. Return the ids of
+        the topic and of its priority topics, as far as they are to grow in order.
 
         Raises InvalidRequest if later messages could overtake earlier ones, and a retriable error if a leader
         cannot tell.
@@ -94,7 +127,7 @@ class Growth:
         image = self._metadata.image
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None:
-            return
+            return []
         may_change_hash = topic.config.key_index != "true"  # otherwise no option helps
         is_rehashed = (
             may_change_hash and key_hash not in (None, topic.config.key_hash) and may_have_hashed_keys(topic)
@@ -103,45 +136,82 @@ class Growth:
         priority_topics = [
             other for other in companions_of(image, topic) if not other.name.endswith(DEAD_LETTERS)
         ]
-        places = [
-            (growing, number)
-            for growing in (topic, *priority_topics)
-            if len(growing.partitions) < partitions or (is_rehashed and len(growing.partitions) > 1)
-            for number in range(len(growing.partitions))
+        changing = [
+            each
+            for each in (topic, *priority_topics)
+            if len(each.partitions) < partitions or (is_rehashed and len(each.partitions) > 1)
         ]
-        with_queues = topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)
+        await self._check_queues(topic, _places_of(changing))
+        # A standby follows its source, and the keys of a task queue only identify jobs.
+        if reorders_keys or not changing or image.role.is_read_only or is_queue_of_app(name):
+            return []
+        if len(topic.partitions) < partitions:
+            check_may_grow(topic)  # no option helps a compacted topic
+        in_order = []
+        for each in changing:
+            why = "most keys would move" if is_rehashed else _why_out_of_order(image, each, partitions)
+            if not why:
+                in_order.append(each)
+            elif await self.has_keys(each):
+                change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
+                raise InvalidRequest(
+                    reason=f"{each.name!r} has keyed records, and new ones could be read before the old"
+                    f" ones of their keys: {why}. To give up that order: millpond topic alter {name} {change}"
+                    " --reorder-keys (`millpond apply` has the same option, and the API has `reorder_keys`)"
+                )
+        # A trial, so that a long search or a partition that is offline holds no producer back.
+        await self._ask_all(partial(_FindCut, 0), _places_of(in_order))
+        return [each.topic_id for each in in_order]
+
+    async def _check_queues(self, topic: TopicImage, places: Sequence[tuple[TopicImage, int]]) -> None:
+        """Raise InvalidRequest if a queue of the topic has an order, and messages in these partitions."""
+        with_queues = topic if topic.name.endswith(DEAD_LETTERS) else owner_of(self._metadata.image, topic)
         for group in with_queues.queues:
             answers = await self._ask_all(partial(_Count, group), places)
             count = sum(answer.unsettled for answer in answers)
             if count and any(answer.is_in_order for answer in answers):
                 raise InvalidRequest(
                     reason=f"the queue {group!r} keeps an order and has not settled {count} messages of"
-                    f" {name!r}, which later ones in other partitions would overtake; alter it when"
+                    f" {topic.name!r}, which later ones in other partitions would overtake; alter it when"
                     " the queue is empty, or give up the order first"
                 )
-        # A standby follows its source, and the keys of a task queue only identify jobs.
-        if reorders_keys or not places or image.role.is_read_only or is_queue_of_app(name):
-            return
-        if len(topic.partitions) < partitions:
-            check_may_grow(topic)  # no option helps a compacted topic
-        if any(answer.has_keys for answer in await self._ask_all(_Search, places)):
-            change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
-            raise InvalidRequest(
-                reason=f"{name!r} has keyed records. Most keys would move to other partitions, and their"
-                " new records could be read before their old ones. Create a new topic; or, to give up that"
-                f" order: millpond topic alter {name} {change} --reorder-keys"
-                " (`millpond apply` has the same option, and the API has `reorder_keys`)"
-            )
+
+    async def run(self) -> None:
+        """End the growths that have begun, while this broker is the controller."""
+        seen = EMPTY
+        growing: dict[bytes, None] = {}
+        while True:
+            image = self._metadata.image
+            growing |= dict.fromkeys(changed_topics(seen, image))
+            growing = {key: None for key in growing if key in image.topics and image.topics[key].growing}
+            seen = image
+            if growing and image.controller_id == self._broker_id:
+                await asyncio.gather(*(self._end(image.topics[key]) for key in growing))
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await self._metadata.wait(partial(is_not, seen))
+
+    async def _end(self, topic: TopicImage) -> None:
+        """Finish a growth, or else cancel it. If even that fails, `run` calls this again."""
+        assert topic.growing is not None, "it has begun"
+        number, places = topic.growing.number, _places_of([topic])
+        try:
+            async with asyncio.timeout(CUTS_SECONDS_MAX * math.ceil(len(places) / AT_ONCE)):
+                cuts = await self._ask_all(partial(_FindCut, number), places)
+                await self._check_queues(topic, places)  # exact now, since no message can be added
+            await self._metadata.propose(EndGrowth(topic.topic_id, number, tuple(cut.offset for cut in cuts)))
+        except (MillpondError, TimeoutError):
+            with suppress(MillpondError, TimeoutError):
+                await self._metadata.propose(EndGrowth(topic.topic_id, number))
 
     async def count_unsettled(self, topic: TopicImage, group: str) -> int:
         """Count a queue's messages that are ready, leased or waiting, in one topic. Raises BrokerNotReady."""
-        places = [(topic, number) for number in range(len(topic.partitions))]
-        return sum(answer.unsettled for answer in await self._ask_all(partial(_Count, group), places))
+        answers = await self._ask_all(partial(_Count, group), _places_of([topic]))
+        return sum(answer.unsettled for answer in answers)
 
     async def has_keys(self, topic: TopicImage) -> bool:
         """Whether a topic has keyed records. Raises BrokerNotReady."""
-        places = [(topic, number) for number in range(len(topic.partitions))]
-        return any(answer.has_keys for answer in await self._ask_all(_Search, places))
+        return any(answer.has_keys for answer in await self._ask_all(_Search, _places_of([topic])))
 
     async def is_in_order(self, topic: TopicImage, group: str) -> bool:
         """Whether a queue's settings or workers ask for an order. Raises BrokerNotReady."""
@@ -168,14 +238,26 @@ class Growth:
             return await self._respond(request)
         return _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
 
-    async def _respond(self, request: _Count | _Search) -> _Counted | _Searched:
+    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut:
         if isinstance(request, _Count):
             return await self._count(request)
         try:
             partition = self._partitions.find(bytes.fromhex(request.topic_id), request.partition)
         except MillpondError as error:  # the metadata of either broker may be behind
             raise BrokerNotReady(reason=f"the topic cannot be searched for keys now: {error}") from None
-        return _Searched(await self._search.has_keys(partition))
+        if isinstance(request, _Search):
+            return _Searched(await self._search.has_keys(partition))
+        try:
+            async with asyncio.timeout(CUTS_SECONDS_MAX):
+                await self._metadata.wait(lambda image: image.version >= request.version)
+                end = await committed_end(partition, self._partitions.coalescer)
+        except (MillpondError, TimeoutError) as error:
+            why = str(error) or "its replicas do not respond"
+            raise BrokerNotReady(
+                reason=f"{partition.name.topic}-{request.partition} cannot grow now: {why}"
+            ) from None
+        # Readers need not wait for a partition that has no keys.
+        return _Cut(end if await self._search.has_keys(partition) else 0)
 
     async def _count(self, request: _Count) -> _Counted:
         place = bytes.fromhex(request.topic_id), request.partition
@@ -199,7 +281,26 @@ class Growth:
         """Respond to a question about a partition that this broker leads."""
         try:
             request = _CODEC.decode(question.request)
-            assert isinstance(request, _Count | _Search), "there are two kinds of requests"
+            assert isinstance(request, _Request), "there are no other requests"
             return Coordinated(_CODEC.encode(await self._respond(request)))
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
+
+
+def _places_of(topics: Sequence[TopicImage]) -> list[tuple[TopicImage, int]]:
+    return [(topic, number) for topic in topics for number in range(len(topic.partitions))]
+
+
+def _why_out_of_order(image: MetadataImage, topic: TopicImage, partitions: int) -> str:
+    """Return why a growth cannot keep the order of the topic's keys; empty if it can."""
+    count = len(topic.partitions)
+    if topic.name.endswith(DEAD_LETTERS):
+        return "dead letters are not placed by their keys"
+    if has_kafka_writers(topic):
+        return "Kafka clients write to it, and choose their partitions themselves"
+    if image.feature_level < GROWTH_LEVEL:
+        return f"topics grow in order {ONCE_UPGRADED}"
+    if partitions % count:
+        multiple = count * math.ceil(partitions / count)
+        return f"only a multiple of its {count} partitions keeps the order, such as --partitions {multiple}"
+    return ""

@@ -198,6 +198,7 @@ class WorkQueues:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators of queues")
             tasks.create_task(self._dispatchers.run(), name="deliveries")
+            tasks.create_task(self.growth.run(), name="growths of topics")
             tasks.create_task(self._rates.run(), name="shares of rates")
             tasks.create_task(self._joined.run(), name="messages of transactions")
             tasks.create_task(self.backlogs.run(), name="backlogs of queues")

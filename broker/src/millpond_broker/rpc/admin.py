@@ -8,7 +8,7 @@ what it may not see. `rpc/server.py` registers the service.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import fields
 from typing import Any, Final
 
@@ -129,13 +129,15 @@ class AdminService:
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
         key_hash = TopicConfig().key_hash if "key_hash" in request.unset else request.set.get("key_hash")
+        in_order: Container[bytes] = ()
         if request.HasField("partitions") or key_hash in KEY_HASHES:
-            await self._broker.queues().growth.check(
+            in_order = await self._broker.queues().growth.check(
                 request.name, request.partitions, key_hash, reorders_keys=request.reorder_keys
             )
         topic, version = await self._broker.topics().alter(
             request.name,
             partitions=request.partitions if request.HasField("partitions") else None,
+            in_order=in_order,
             set_config=dict(request.set),
             unset=tuple(request.unset),
             admit=None if quota is None else quota.check_topics,

@@ -18,6 +18,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
+from millpond_broker.core.metadata.growths import growths_of
 from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.core.metadata.topic_config import NOTE, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
@@ -114,6 +115,7 @@ def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
         # Clients pass the settings on when they create a companion, so none may be above the cluster's level.
         config=texts_of(topic.config, level) | notes,
         last_erasure=topic.last_erasure,
+        growths=[metadata_pb2.TopicGrowth(partitions=count, cuts=cuts) for count, cuts in growths_of(topic)],
     )
 
 

@@ -28,6 +28,7 @@ from millpond.wire.errors import (
     OutOfOrderSequence,
     TooManyKeys,
 )
+from millpond.wire.growths import ancestors, is_outdated
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.batch import Producer, encode_batch
 from millpond.wire.records.record import Headers
@@ -35,6 +36,7 @@ from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import CoordinatorCall
+from millpond_broker.core.metadata.growths import growths_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.priorities import excluding_group
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of
@@ -138,6 +140,8 @@ class TargetWriter:
         self._sending: dict[Place, asyncio.Task[None]] = {}
         # The messages of the batches that were chosen last, by partition, so that they are read once.
         self._chosen: dict[int, list[Message]] = {}
+        # For each partition, how many partitions the topic had when this writer chose its last batch.
+        self._placed_by: dict[int, int] = {}
         # The records that `_read_ahead` has read for the next messages, by offset.
         self._read: dict[int, bytes] = {}
         # What the topic allows. Messages that were set aside are tried again when it changes.
@@ -374,7 +378,7 @@ class TargetWriter:
         size = 0
         aside = 0
         reason = ""
-        behind = {place.partition for place in self._sending}
+        behind = self._partitions_held_back(topic)
         has_held = False
         for entry in entries:
             data = ahead[entry.offset] if entry.offset in ahead else records[entry.offset]
@@ -399,6 +403,20 @@ class TargetWriter:
                 _log, logging.WARNING, "scheduled_set_aside", topic=topic.name, messages=aside, reason=reason
             )
         return found
+
+    def _partitions_held_back(self, topic: TopicImage | None) -> set[int]:
+        """Return the partitions that are behind, and those whose keys may be in a batch for an ancestor that
+        was chosen before a growth (rule 86).
+        """
+        behind = {place.partition for place in self._sending}
+        if topic is None or not behind or not (growths := growths_of(topic)):
+            return behind
+        outdated = {number for number in behind if is_outdated(growths, self._placed_by.get(number, 0))}
+        return behind | {
+            number
+            for number in range(len(topic.partitions) if outdated else 0)
+            if any(ancestor.partition in outdated for ancestor in ancestors(growths, number))
+        }
 
     def _destination_topic(self, due: Sequence[DueMessage] = ()) -> TopicImage | None:
         """Return the target's priority topic, or None if the topic was deleted. Return the named topic if
@@ -449,6 +467,7 @@ class TargetWriter:
         opened = []
         for partition, rows in by_partition.items():
             self._chosen[partition] = [each.message for each in rows]
+            self._placed_by[partition] = len(topic.partitions)
             place = topic.topic_id, partition
             sequence = self._sequences.get(place, 0)
             self._sequences[place] = (sequence + len(rows)) % (1 << 31)
@@ -514,7 +533,7 @@ class TargetWriter:
                     # The clock was ahead when the batch was made. An unanswered attempt may have written the
                     # batch anyway, so it keeps its sequence, by which a duplicate is recognised.
                     latest_ms = error.timestamp_max
-                is_refused = isinstance(error, InvalidRecord) and error.keyless_in is not None
+                is_refused = isinstance(error, InvalidRecord) and bool(error.keyless_in or error.positions)
                 await self._back_off(error, failures)
                 failures += 1
             else:
@@ -535,12 +554,14 @@ class TargetWriter:
         self._room_check_at = self._clock.monotonic() + NO_ROOM_BACKOFF.fixed_s
 
     async def _return_to_pending(self, batch: Batch) -> None:
-        """Make the messages of a batch pending again, because the topic has refused it: it now requires keys,
-        or has no room for one. The messages at fault are then set aside.
+        """Make the messages of a batch pending again, because the topic has refused it: it has grown, now
+        requires keys, or has no room for one. The messages keep their numbers, and so their order.
         """
         records = self._log.records(batch.offsets.values())
-        messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
-        plain = [each.as_single_run()._replace(number=NEW) for each in messages]
+        plain = [
+            decode_message(records[batch.offsets[number]]).as_single_run()._replace(number=number)
+            for number in batch.opened.numbers
+        ]
         self._log.batch_changes += 1
         await self._log.ask(Produce([batch.place], again=plain))
         if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
@@ -36,6 +36,7 @@ from millpond_broker.core.cluster.internal_topics import check_not_internal, is_
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
+    BeginGrowth,
     Command,
     CreateTopic,
     DeleteTopic,
@@ -73,6 +74,8 @@ TRIM_SECONDS_MAX: Final = 5.0
 only what it has synced. A failed replica has left the ISR by then, because a session lasts 3 s."""
 RECORD_TRIM_SECONDS_MAX: Final = 2.0
 """How long a trim waits for the controller."""
+GROWTH_SECONDS_MAX: Final = 10.0
+"""How long a request waits for a growth in order, which may include the election of a controller."""
 
 
 class Topics:
@@ -194,12 +197,14 @@ class Topics:
         admit: Admit | None = None,
         min_insync: int | None = None,
         replicas: int | None = None,
+        in_order: Container[bytes] = (),
     ) -> tuple[TopicImage, int]:
         """Change the settings of a topic, then add partitions. Each of the two steps succeeds or fails as a
         whole, and is applied to the topic's companions too. If that is interrupted, repeating the call does
-        the rest.
+        the rest. The topics whose ids are `in_order` grow by rule 85.
 
-        Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest.
+        Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest, and
+        BrokerNotReady if a growth in order was cancelled.
         """
         topic = self._find_changeable_topic(name)
         if partitions is not None and partitions < len(topic.partitions):
@@ -232,15 +237,17 @@ class Topics:
                     await self._metadata.propose(change)
         if partitions is not None:
             with _report_unknown_topic_by_name(name):
-                await self._add_partitions(topic.topic_id, partitions, admit)
+                await self._add_partitions(topic.topic_id, partitions, admit, in_order)
             for companion in list(companions_of(self._metadata.image, topic)):
                 # Priority topics grow with their topic. A dead-letter topic has a number of its own.
                 if len(companion.partitions) < partitions and not companion.name.endswith(DEAD_LETTERS):
                     with suppress(UnknownTopic):  # deleted meanwhile
-                        await self._add_partitions(companion.topic_id, partitions, admit)
+                        await self._add_partitions(companion.topic_id, partitions, admit, in_order)
         return await self._wait_for_leaders(topic.topic_id, name)
 
-    async def _add_partitions(self, topic_id: bytes, partitions: int, admit: Admit | None) -> None:
+    async def _add_partitions(
+        self, topic_id: bytes, partitions: int, admit: Admit | None, in_order: Container[bytes]
+    ) -> None:
         """Grow a topic to `partitions` in all, unless it has that many."""
         async with self._adding:
             image = self._metadata.image
@@ -251,9 +258,27 @@ class Topics:
                 self._check_partition_limit(added)
                 if admit is not None:
                     admit(image, 0, added)
-                await self._place_partitions(
-                    lambda image: self._check_open_file_limit(new_partitions(image, topic_id, partitions))
-                )
+
+                def plan(image: MetadataImage) -> AddPartitions | BeginGrowth:
+                    command = self._check_open_file_limit(new_partitions(image, topic_id, partitions))
+                    if topic_id in in_order:
+                        return BeginGrowth(topic_id, command.first_partition, command.assignments)
+                    return command
+
+                if isinstance(await self._place_partitions(plan), BeginGrowth):
+                    await self._wait_for_growth(topic_id, partitions)
+
+    async def _wait_for_growth(self, topic_id: bytes, partitions: int) -> None:
+        """Wait until the controller has ended a growth in order. Raises BrokerNotReady unless it has added
+        the partitions.
+        """
+        image = self._metadata.image
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GROWTH_SECONDS_MAX):
+                while topic_id in image.topics and image.topics[topic_id].growing is not None:
+                    image = await self._feed.newer_than(image)
+        if topic_id in image.topics and len(image.topics[topic_id].partitions) < partitions:
+            raise BrokerNotReady(reason="the topic has not grown, since a partition did not respond in time")
 
     async def _place_partitions(self, plan: Callable[[MetadataImage], C]) -> C:
         """Propose new partitions on running brokers. If the chosen brokers have all failed by the time the

@@ -26,10 +26,13 @@ from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOf
 from millpond.wire.records.batch import parse_batch
 from millpond.wire.records.slices import Slices
 from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.key_writers import SDK
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
+from millpond_broker.replication.cuts import check_placement, has_cuts
 from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
@@ -105,6 +108,7 @@ class ProduceSession:
         self.is_priority_topic: Callable[[bytes], bool] = lambda _topic_id: False
         self.check_priority: Callable[[Partition, bytes, int | None], None] = lambda *_batch: None
         """Raises InvalidRequest if a queue's order excludes a batch of a priority topic (rule Q8)."""
+        self.topic_of: Callable[[bytes], TopicImage | None] = lambda _topic_id: None
         self._is_coalescing = False
         """Whether a batch of this stream waits in the `AppendCoalescer`. Only one may."""
         self.checks: RecordChecks | None = None
@@ -265,6 +269,7 @@ class ProduceSession:
         has_space = self.has_space(size_of(batches))
         allowed_topic_id = None
         has_depth = has_priority = False
+        grown: TopicImage | None = None
         for batch in batches:
             result = Result(batch.id, self, len(batch.data), arrival)
             try:
@@ -273,7 +278,12 @@ class ProduceSession:
                     allowed_topic_id = batch.topic_id
                     has_depth = self.has_depth(batch.topic_id)
                     has_priority = self.is_priority_topic(batch.topic_id)
+                    # Without a response, a rejected batch would be lost.
+                    topic = self.topic_of(batch.topic_id) if is_answered else None
+                    grown = topic if topic is not None and has_cuts(topic) else None
                 partition = self._partitions.find(batch.topic_id, batch.partition)
+                if grown is not None and (batch.placed_by or batch.key_writer == SDK):
+                    check_placement(grown, partition, batch.data, batch.placed_by)
                 is_coalesced = False
                 if coalescer.has_begun(partition):
                     is_coalesced = acks is Acks.ALL and not has_depth and self._may_coalesce(batch)

@@ -43,6 +43,8 @@ class Batch:
     need: Need = "new work"
     key_writer: str | None = None
     """The kind of writer that has placed the batch's keys, if that matters (rule 84)."""
+    placed_by: int = 0
+    """How many partitions the producer knew the topic to have, or 0 if it has not said (rule 85)."""
 
 
 def size_of(batches: Sequence[Batch] | deque[Batch]) -> int:

@@ -87,8 +87,10 @@ class RequestSender:
         self._topic = topic
         self._columns = columns
         self._key = key
-        self._hashed: set[SendOptions] = set()
-        """The calls with a message whose partition `_choose_partitions` has computed from its key."""
+        self._hashed: dict[int, int] = {}
+        """The messages whose partitions `_choose_partitions` has computed from their keys, by index. Each has
+        the number of partitions at that time.
+        """
         self.results: list[Result] = [_PENDING] * len(columns.values)
         self.error: MillpondError | None = None
 
@@ -183,7 +185,7 @@ class RequestSender:
             way = SendOptions(partition, priority)
             moved.setdefault(way, []).append(index)
             if key is not None:
-                self._hashed.add(way)
+                self._hashed[index] = len(topic.partitions)
         for way, indexes in moved.items():
             ways[way] = sorted([*ways.get(way, ()), *indexes])
 
@@ -233,8 +235,12 @@ class RequestSender:
         key = self._key
         if key is not None and number:
             key = f"{key}\0{number}"
-        if way.partition is not None and way in self._hashed:
-            way = way._replace(partition=HashedPartition(way.partition))
+        counts = [self._hashed[index] for index in indexes if index in self._hashed] if self._hashed else []
+        if way.partition is not None and counts:
+            partition = HashedPartition(way.partition)
+            partition.placed_by = counts[0]
+            partition.chosen = {at for at, index in enumerate(indexes) if index not in self._hashed}
+            way = way._replace(partition=partition)
         sent: SendResult | None = None
         try:
             producer = await self._gateway.cluster.producer()

@@ -94,6 +94,7 @@ const (
 	ErrorCode_ERROR_CODE_CLUSTER_READ_ONLY                ErrorCode = 60
 	ErrorCode_ERROR_CODE_MIRROR_FENCED                    ErrorCode = 61
 	ErrorCode_ERROR_CODE_ERASURE_INCOMPLETE               ErrorCode = 62
+	ErrorCode_ERROR_CODE_TOPIC_GROWN                      ErrorCode = 63
 )
 
 // Enum value maps for ErrorCode.
@@ -162,6 +163,7 @@ var (
 		60: "ERROR_CODE_CLUSTER_READ_ONLY",
 		61: "ERROR_CODE_MIRROR_FENCED",
 		62: "ERROR_CODE_ERASURE_INCOMPLETE",
+		63: "ERROR_CODE_TOPIC_GROWN",
 	}
 	ErrorCode_value = map[string]int32{
 		"ERROR_CODE_UNSPECIFIED":                      0,
@@ -227,6 +229,7 @@ var (
 		"ERROR_CODE_CLUSTER_READ_ONLY":                60,
 		"ERROR_CODE_MIRROR_FENCED":                    61,
 		"ERROR_CODE_ERASURE_INCOMPLETE":               62,
+		"ERROR_CODE_TOPIC_GROWN":                      63,
 	}
 )
 
@@ -331,7 +334,7 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\n" +
 	"FactsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\xf5\x0f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\x91\x10\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18ERROR_CODE_UNKNOWN_TOPIC\x10\x01\x12\x1b\n" +
@@ -396,7 +399,8 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\x15ERROR_CODE_JOB_FAILED\x10;\x12 \n" +
 	"\x1cERROR_CODE_CLUSTER_READ_ONLY\x10<\x12\x1c\n" +
 	"\x18ERROR_CODE_MIRROR_FENCED\x10=\x12!\n" +
-	"\x1dERROR_CODE_ERASURE_INCOMPLETE\x10>b\x06proto3"
+	"\x1dERROR_CODE_ERASURE_INCOMPLETE\x10>\x12\x1a\n" +
+	"\x16ERROR_CODE_TOPIC_GROWN\x10?b\x06proto3"
 
 var (
 	file_millpond_v1_errors_proto_rawDescOnce sync.Once

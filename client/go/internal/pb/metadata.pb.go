@@ -692,7 +692,9 @@ type Topic struct {
 	// Every setting with its effective value. -1: no limit.
 	Config map[string]string `protobuf:"bytes,6,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The number of the latest erasure that covers the topic. 0: none.
-	LastErasure   uint64 `protobuf:"varint,7,opt,name=last_erasure,json=lastErasure,proto3" json:"last_erasure,omitempty"`
+	LastErasure uint64 `protobuf:"varint,7,opt,name=last_erasure,json=lastErasure,proto3" json:"last_erasure,omitempty"`
+	// The growths that have kept the order of its keys, the oldest first.
+	Growths       []*TopicGrowth `protobuf:"bytes,8,rep,name=growths,proto3" json:"growths,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -776,6 +778,69 @@ func (x *Topic) GetLastErasure() uint64 {
 	return 0
 }
 
+func (x *Topic) GetGrowths() []*TopicGrowth {
+	if x != nil {
+		return x.Growths
+	}
+	return nil
+}
+
+// A topic has grown from as many partitions as there are `cuts`, to a multiple of that. The parent of a new
+// partition is its number modulo the earlier count. A reader keeps each key's order if it reads a partition
+// only after its parent's records before the cut, and likewise those of the parent's parent.
+type TopicGrowth struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Partitions uint32                 `protobuf:"varint,1,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	// An offset for each earlier partition. Its log may end before that, if it has lost records.
+	Cuts          []int64 `protobuf:"varint,2,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TopicGrowth) Reset() {
+	*x = TopicGrowth{}
+	mi := &file_millpond_v1_metadata_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicGrowth) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicGrowth) ProtoMessage() {}
+
+func (x *TopicGrowth) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_metadata_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicGrowth.ProtoReflect.Descriptor instead.
+func (*TopicGrowth) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_metadata_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *TopicGrowth) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
+}
+
+func (x *TopicGrowth) GetCuts() []int64 {
+	if x != nil {
+		return x.Cuts
+	}
+	return nil
+}
+
 type Partition struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -798,7 +863,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millpond_v1_metadata_proto_msgTypes[9]
+	mi := &file_millpond_v1_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -810,7 +875,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_metadata_proto_msgTypes[9]
+	mi := &file_millpond_v1_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -823,7 +888,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_metadata_proto_rawDescGZIP(), []int{9}
+	return file_millpond_v1_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Partition) GetPartition() uint32 {
@@ -949,7 +1014,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\aversion\x18\x06 \x01(\tR\aversion\x12\x14\n" +
 	"\x05voter\x18\a \x01(\bR\x05voter\x12\x18\n" +
 	"\aleaving\x18\b \x01(\bR\aleaving\x12\x18\n" +
-	"\x05start\x18\t \x01(\x06B\x020\x01R\x05start\"\xbf\x02\n" +
+	"\x05start\x18\t \x01(\x06B\x020\x01R\x05start\"\xf3\x02\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x126\n" +
@@ -960,10 +1025,16 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"min_insync\x18\x05 \x01(\rR\tminInsync\x126\n" +
 	"\x06config\x18\x06 \x03(\v2\x1e.millpond.v1.Topic.ConfigEntryR\x06config\x12!\n" +
-	"\flast_erasure\x18\a \x01(\x04R\vlastErasure\x1a9\n" +
+	"\flast_erasure\x18\a \x01(\x04R\vlastErasure\x122\n" +
+	"\agrowths\x18\b \x03(\v2\x18.millpond.v1.TopicGrowthR\agrowths\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9d\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +
+	"\vTopicGrowth\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x01 \x01(\rR\n" +
+	"partitions\x12\x16\n" +
+	"\x04cuts\x18\x02 \x03(\x03B\x020\x01R\x04cuts\"\x9d\x02\n" +
 	"\tPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\rR\x06leader\x12!\n" +
@@ -999,7 +1070,7 @@ func file_millpond_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_millpond_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millpond_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_millpond_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_millpond_v1_metadata_proto_goTypes = []any{
 	(BrokerState)(0),        // 0: millpond.v1.BrokerState
 	(*TunnelRequest)(nil),   // 1: millpond.v1.TunnelRequest
@@ -1011,8 +1082,9 @@ var file_millpond_v1_metadata_proto_goTypes = []any{
 	(*MetadataUpdate)(nil),  // 7: millpond.v1.MetadataUpdate
 	(*Broker)(nil),          // 8: millpond.v1.Broker
 	(*Topic)(nil),           // 9: millpond.v1.Topic
-	(*Partition)(nil),       // 10: millpond.v1.Partition
-	nil,                     // 11: millpond.v1.Topic.ConfigEntry
+	(*TopicGrowth)(nil),     // 10: millpond.v1.TopicGrowth
+	(*Partition)(nil),       // 11: millpond.v1.Partition
+	nil,                     // 12: millpond.v1.Topic.ConfigEntry
 }
 var file_millpond_v1_metadata_proto_depIdxs = []int32{
 	8,  // 0: millpond.v1.ClusterMetadata.brokers:type_name -> millpond.v1.Broker
@@ -1020,19 +1092,20 @@ var file_millpond_v1_metadata_proto_depIdxs = []int32{
 	6,  // 2: millpond.v1.ClusterMetadata.troubles:type_name -> millpond.v1.Trouble
 	5,  // 3: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
 	0,  // 4: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
-	10, // 5: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
-	11, // 6: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
-	3,  // 7: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
-	4,  // 8: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
-	1,  // 9: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
-	5,  // 10: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
-	7,  // 11: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
-	2,  // 12: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
-	10, // [10:13] is the sub-list for method output_type
-	7,  // [7:10] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	11, // 5: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
+	12, // 6: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
+	10, // 7: millpond.v1.Topic.growths:type_name -> millpond.v1.TopicGrowth
+	3,  // 8: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
+	4,  // 9: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
+	1,  // 10: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
+	5,  // 11: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
+	7,  // 12: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
+	2,  // 13: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
+	11, // [11:14] is the sub-list for method output_type
+	8,  // [8:11] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_metadata_proto_init() }
@@ -1046,7 +1119,7 @@ func file_millpond_v1_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_metadata_proto_rawDesc), len(file_millpond_v1_metadata_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -271,7 +271,11 @@ type ProduceBatch struct {
 	// earlier one.
 	Follows *int32 `protobuf:"varint,6,opt,name=follows,proto3,oneof" json:"follows,omitempty"`
 	// A topic accepts only the first of these two kinds that it gets, unless it has `split_keys=allow`.
-	KeyWriter     KeyWriter `protobuf:"varint,7,opt,name=key_writer,json=keyWriter,proto3,enum=millpond.v1.KeyWriter" json:"key_writer,omitempty"`
+	KeyWriter KeyWriter `protobuf:"varint,7,opt,name=key_writer,json=keyWriter,proto3,enum=millpond.v1.KeyWriter" json:"key_writer,omitempty"`
+	// How many partitions the topic had when the batch's partition was chosen. If the topic has grown in order
+	// since, a batch that is not in the log gets TOPIC_GROWN. No attempt of it can then be written, so its
+	// sequence numbers are free again. 0: with KEY_WRITER_SDK, keys that belong elsewhere are rejected.
+	PlacedBy      uint32 `protobuf:"varint,8,opt,name=placed_by,json=placedBy,proto3" json:"placed_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -353,6 +357,13 @@ func (x *ProduceBatch) GetKeyWriter() KeyWriter {
 		return x.KeyWriter
 	}
 	return KeyWriter_KEY_WRITER_UNSPECIFIED
+}
+
+func (x *ProduceBatch) GetPlacedBy() uint32 {
+	if x != nil {
+		return x.PlacedBy
+	}
+	return 0
 }
 
 type ProduceResponse struct {
@@ -595,7 +606,7 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x0eProduceRequest\x12%\n" +
 	"\x04acks\x18\x01 \x01(\x0e2\x11.millpond.v1.AcksR\x04acks\x123\n" +
 	"\abatches\x18\x02 \x03(\v2\x19.millpond.v1.ProduceBatchR\abatches\x12%\n" +
-	"\x04need\x18\x03 \x01(\x0e2\x11.millpond.v1.NeedR\x04need\"\x85\x02\n" +
+	"\x04need\x18\x03 \x01(\x0e2\x11.millpond.v1.NeedR\x04need\"\xa2\x02\n" +
 	"\fProduceBatch\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -605,7 +616,8 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"firstEpoch\x88\x01\x01\x12\x1d\n" +
 	"\afollows\x18\x06 \x01(\x05H\x01R\afollows\x88\x01\x01\x125\n" +
 	"\n" +
-	"key_writer\x18\a \x01(\x0e2\x16.millpond.v1.KeyWriterR\tkeyWriterB\x0e\n" +
+	"key_writer\x18\a \x01(\x0e2\x16.millpond.v1.KeyWriterR\tkeyWriter\x12\x1b\n" +
+	"\tplaced_by\x18\b \x01(\rR\bplacedByB\x0e\n" +
 	"\f_first_epochB\n" +
 	"\n" +
 	"\b_follows\"j\n" +

@@ -235,6 +235,9 @@ class TableReader(Consumer[Any, Any]):
         assert found is not None, "there is no end"
         return found[0]
 
+    def _follow_parents(self) -> None:
+        """A table compares timestamps instead, and has to read ahead for whole transactions."""
+
     async def _wait(self, deadline: Deadline | None) -> bool:
         if self._is_loading:
             self._check_load_deadline()

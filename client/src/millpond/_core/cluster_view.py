@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import ClusterUnavailable, UnknownTopic, UnsupportedFormat
+from millpond.wire.growths import Growth
 from millpond.wire.partitioner import KEY_HASHES, KeyPlacer
 
 RECORD_BYTES_MAX_DEFAULT: Final = 1 << 20
@@ -73,6 +74,8 @@ class TopicView(NamedTuple):
     config: Mapping[str, str]
     last_erasure: int = 0
     """The number of the latest erasure that covers the topic, or 0."""
+    growths: tuple[Growth, ...] = ()
+    """The growths that have kept the order of its keys, the oldest first."""
 
     @property
     def record_bytes_max(self) -> int:

@@ -72,6 +72,7 @@ class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_CODE_CLUSTER_READ_ONLY: _ClassVar[ErrorCode]
     ERROR_CODE_MIRROR_FENCED: _ClassVar[ErrorCode]
     ERROR_CODE_ERASURE_INCOMPLETE: _ClassVar[ErrorCode]
+    ERROR_CODE_TOPIC_GROWN: _ClassVar[ErrorCode]
 ERROR_CODE_UNSPECIFIED: ErrorCode
 ERROR_CODE_UNKNOWN_TOPIC: ErrorCode
 ERROR_CODE_TOPIC_EXISTS: ErrorCode
@@ -135,6 +136,7 @@ ERROR_CODE_JOB_FAILED: ErrorCode
 ERROR_CODE_CLUSTER_READ_ONLY: ErrorCode
 ERROR_CODE_MIRROR_FENCED: ErrorCode
 ERROR_CODE_ERASURE_INCOMPLETE: ErrorCode
+ERROR_CODE_TOPIC_GROWN: ErrorCode
 
 class ErrorDetail(_message.Message):
     __slots__ = ("code", "message", "facts")

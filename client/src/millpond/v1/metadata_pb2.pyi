@@ -121,7 +121,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[str] = ..., voter: bool = ..., leaving: bool = ..., start: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
-    __slots__ = ("name", "topic_id", "partitions", "replicas", "min_insync", "config", "last_erasure")
+    __slots__ = ("name", "topic_id", "partitions", "replicas", "min_insync", "config", "last_erasure", "growths")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,7 @@ class Topic(_message.Message):
     MIN_INSYNC_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     LAST_ERASURE_FIELD_NUMBER: _ClassVar[int]
+    GROWTHS_FIELD_NUMBER: _ClassVar[int]
     name: str
     topic_id: bytes
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
@@ -143,7 +144,16 @@ class Topic(_message.Message):
     min_insync: int
     config: _containers.ScalarMap[str, str]
     last_erasure: int
-    def __init__(self, name: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., last_erasure: _Optional[int] = ...) -> None: ...
+    growths: _containers.RepeatedCompositeFieldContainer[TopicGrowth]
+    def __init__(self, name: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., last_erasure: _Optional[int] = ..., growths: _Optional[_Iterable[_Union[TopicGrowth, _Mapping]]] = ...) -> None: ...
+
+class TopicGrowth(_message.Message):
+    __slots__ = ("partitions", "cuts")
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    CUTS_FIELD_NUMBER: _ClassVar[int]
+    partitions: int
+    cuts: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, partitions: _Optional[int] = ..., cuts: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Partition(_message.Message):
     __slots__ = ("partition", "leader", "leader_epoch", "partition_epoch", "replicas", "isr", "elr", "adding", "removing", "throttle")

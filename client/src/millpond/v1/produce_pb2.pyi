@@ -50,7 +50,7 @@ class ProduceRequest(_message.Message):
     def __init__(self, acks: _Optional[_Union[Acks, str]] = ..., batches: _Optional[_Iterable[_Union[ProduceBatch, _Mapping]]] = ..., need: _Optional[_Union[Need, str]] = ...) -> None: ...
 
 class ProduceBatch(_message.Message):
-    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch", "follows", "key_writer")
+    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch", "follows", "key_writer", "placed_by")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,7 @@ class ProduceBatch(_message.Message):
     FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
     KEY_WRITER_FIELD_NUMBER: _ClassVar[int]
+    PLACED_BY_FIELD_NUMBER: _ClassVar[int]
     id: int
     topic_id: bytes
     partition: int
@@ -65,7 +66,8 @@ class ProduceBatch(_message.Message):
     first_epoch: int
     follows: int
     key_writer: KeyWriter
-    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ..., follows: _Optional[int] = ..., key_writer: _Optional[_Union[KeyWriter, str]] = ...) -> None: ...
+    placed_by: int
+    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ..., follows: _Optional[int] = ..., key_writer: _Optional[_Union[KeyWriter, str]] = ..., placed_by: _Optional[int] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("throttled_ms", "results")

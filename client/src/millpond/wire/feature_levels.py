@@ -14,6 +14,8 @@ PREVIOUS_LEVEL: Final = 28
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
 GROUP_REPAIRS_LEVEL: Final = 29
 """A group can be paused, be reset while it runs, skip records, and store failures (rules G12 to G15)."""
+GROWTH_LEVEL: Final = 29
+"""A topic can get more partitions, and keep the order of its keys (rule 85)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -11,6 +11,7 @@ from millpond_broker.core.metadata.commands import (
     AlterPartitions,
     Barrier,
     BeginErasure,
+    BeginGrowth,
     BrokerStart,
     ChangeMembers,
     ChangePartitions,
@@ -27,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
     Election,
     ElectionKind,
     ElectLeaders,
+    EndGrowth,
     ErasedEnds,
     ErasedLog,
     FenceBroker,
@@ -128,4 +130,6 @@ EXAMPLES: list[Command] = [
     RecordErasureTrims(7, (ErasedLog(bytes(16), 3, 2**40, 2),)),
     ConfirmErasure(7, 3, (0, 12), 2**33, ("set-aside/a.jsonl on broker 3",)),
     RecordGroupAction("record_skipped", "billing", "ann", "orders", 0, 41),
+    BeginGrowth(bytes(16), 2, ((1, 2), (2, 3))),
+    EndGrowth(bytes(16), 7, (0, 2**40)),
 ]

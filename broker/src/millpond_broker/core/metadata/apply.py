@@ -26,12 +26,13 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, GROUP_REPAIRS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, GROUP_REPAIRS_LEVEL, GROWTH_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
     credentials,
     erasures,
+    growths,
     issuers,
     key_writers,
     leaving,
@@ -50,6 +51,7 @@ from millpond_broker.core.metadata.commands import (
     AlterPartitions,
     Barrier,
     BeginErasure,
+    BeginGrowth,
     ChangeMembers,
     ChangePartitions,
     ChangePausedKeys,
@@ -63,6 +65,7 @@ from millpond_broker.core.metadata.commands import (
     DeleteTopic,
     DeleteUser,
     ElectLeaders,
+    EndGrowth,
     Envelope,
     FenceBroker,
     FinishReassignments,
@@ -198,6 +201,8 @@ LEVEL_OF: Final[dict[type, int]] = {
     RecordErasureTrims: ERASURES_LEVEL,
     ConfirmErasure: ERASURES_LEVEL,
     RecordGroupAction: GROUP_REPAIRS_LEVEL,
+    BeginGrowth: GROWTH_LEVEL,
+    EndGrowth: GROWTH_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -222,6 +227,8 @@ HANDLERS: Final[dict[type, _Handler]] = {
     CreateTopic: topics.create_topic,
     DeleteTopic: topics.delete_topic,
     AddPartitions: topics.add_partitions,
+    BeginGrowth: growths.begin_growth,
+    EndGrowth: growths.end_growth,
     SetTopicConfig: topics.set_topic_config,
     RecordTrim: topics.record_trim,
     RecordKeyWriter: key_writers.record_key_writer,

@@ -138,6 +138,26 @@ class AddPartitions:
 
 
 @dataclass(frozen=True, slots=True)
+class BeginGrowth:
+    """Begins to add partitions so that keys stay in order (rule 85). The fields are those of
+    `AddPartitions`.
+    """
+
+    topic_id: bytes
+    first_partition: int
+    assignments: tuple[Assignment, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class EndGrowth:
+    """Finishes the growth with this number. Without `cuts`, it cancels the growth."""
+
+    topic_id: bytes
+    number: int
+    cuts: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class SetTopicConfig:
     """Changes the settings in `set`, and resets those in `unset` to their defaults.
 
@@ -772,6 +792,8 @@ Command = (
     | RecordErasureTrims
     | ConfirmErasure
     | RecordGroupAction
+    | BeginGrowth
+    | EndGrowth
 )
 """All commands that can be proposed."""
 

@@ -18,6 +18,8 @@ from millpond_broker.core.metadata.topic_config import NOTE, texts_of
 
 EARLIER_LENGTH_MAX: Final = 1000
 """The characters of a topic's earlier values: about 40 values. Every image and snapshot has them."""
+CUTS: Final = "cuts-"
+"""The prefix of the words that `growths` keeps in the note. They do not count towards its limit."""
 STATES: Final = ("has_grown", "restoring", EARLIER_NOTE, ORIGIN_NOTE)
 """The prefixes of the keys that describe a topic's past, and not what a program wants of it."""
 
@@ -29,14 +31,16 @@ def with_earlier_values(before: TopicImage, after: TopicImage) -> TopicImage:
     if not replaced:
         return after
     settings = dict(after.config_set)
-    words = list(dict.fromkeys([*settings.get(EARLIER_NOTE, "").split(), *replaced]))
+    known = dict.fromkeys([*settings.get(EARLIER_NOTE, "").split(), *replaced])
+    cuts = [word for word in known if word.startswith(CUTS)]
+    words = [word for word in known if not word.startswith(CUTS)]
     while len(" ".join(words)) > EARLIER_LENGTH_MAX:
         # The setting that changes most often forgets. It keeps its first value, which a program has declared.
         keys = [word.partition("=")[0] for word in words]
         ((busiest, _),) = Counter(keys).most_common(1)
         positions = [position for position, key in enumerate(keys) if key == busiest]
         del words[positions[:2][-1]]
-    settings[EARLIER_NOTE] = " ".join(words)
+    settings[EARLIER_NOTE] = " ".join([*words, *cuts])
     return replace(after, config_set=tuple(sorted(settings.items())))
 
 

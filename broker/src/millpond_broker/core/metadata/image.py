@@ -180,6 +180,15 @@ class PartitionImage:
         return tuple(member for member in self.replicas if member not in self.removing)
 
 
+class Growing(NamedTuple):
+    """A growth in order that waits for its cuts. Producers are held back meanwhile (rule 85)."""
+
+    number: int
+    """The index of the command that has begun it."""
+    assignments: tuple[Assignment, ...]
+    """The replicas of the new partitions."""
+
+
 @dataclass(frozen=True, slots=True)
 class TopicImage:
     """A topic. `config` has all effective settings, `config_set` only the explicit ones, sorted by key."""
@@ -197,6 +206,7 @@ class TopicImage:
     """By partition, the offset before which an operator has chosen to delete all records (rule G11)."""
     last_erasure: int = 0
     """The number of the latest erasure that covers the topic, by which copies notice it (rule E6)."""
+    growing: Growing | None = None
 
     def min_insync_of(self, replicas: int) -> int:
         """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""

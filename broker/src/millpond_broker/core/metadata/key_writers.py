@@ -83,6 +83,11 @@ def may_have_hashed_keys(topic: TopicImage) -> bool:
     return _writers_in(topic.config_set) != {KAFKA} or topic.config.split_keys == "allow"
 
 
+def has_kafka_writers(topic: TopicImage) -> bool:
+    """Whether Kafka clients are known to have placed keys."""
+    return KAFKA in _writers_in(topic.config_set)
+
+
 def may_join(topic: TopicImage) -> bool:
     """Whether the topic would record a further kind of writer."""
     writers = _writers_in(topic.config_set)

@@ -29,6 +29,7 @@ from millpond_broker.core.metadata.image import (
     BrokerState,
     ClusterRole,
     Erasure,
+    Growing,
     MetadataImage,
     PartitionImage,
     ProposerImage,
@@ -211,6 +212,11 @@ def _topic_values(topic: TopicImage) -> dict[str, Any]:
         _queue_values("queues", topic.queues)
         | trims
         | ({"last_erasure": topic.last_erasure} if topic.last_erasure else {})
+        | (
+            {"growing": [topic.growing.number, *map(list, topic.growing.assignments)]}
+            if topic.growing
+            else {}
+        )
         | {
             "name": topic.name,
             "replicas": topic.replicas,
@@ -254,6 +260,7 @@ def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
 
 
 def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
+    growing = values.get("growing")
     return TopicImage(
         topic_id=bytes.fromhex(topic_id),
         name=values["name"],
@@ -264,6 +271,7 @@ def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
         partitions=tuple(_to_partition(partition) for partition in values["partitions"]),
         queues=_to_queues(values.get("queues", {}), values.get("paused_keys", {})),
         trimmed_to=frozen(dict(values.get("trimmed_to", ()))),
+        growing=None if growing is None else Growing(growing[0], tuple(map(tuple, growing[1:]))),
         last_erasure=values.get("last_erasure", 0),
     )
 

@@ -114,7 +114,7 @@ def record_trim(image: MetadataImage, _index: int, command: RecordTrim) -> tuple
 def add_partitions(
     image: MetadataImage, _index: int, command: AddPartitions
 ) -> tuple[MetadataImage, Applied]:
-    """Add partitions after the existing ones."""
+    """Add partitions after the existing ones. That cancels a growth in order."""
     topic = _topic(image, command.topic_id)
     existing = len(topic.partitions)
     if command.first_partition != existing:
@@ -133,7 +133,7 @@ def add_partitions(
         topic = replace(topic, config=replace(topic.config, has_grown="true"), config_set=config_set)
     if image.feature_level >= KEY_WRITERS_LEVEL:
         topic = with_growth(image, topic)
-    return with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
+    return with_topics(image, [replace(topic, partitions=topic.partitions + added, growing=None)]), Applied()
 
 
 def check_may_grow(topic: TopicImage) -> None:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import CommitCallback, Member, Partition, Position
+from millpond._core.consumer.parents import Wait
 from millpond._core.consumer.reader import RecordReader
 from millpond.wire.errors import CommitFenced
 from millpond.wire.records.record import Record, TopicPartition
@@ -86,6 +87,8 @@ class Assignment:
         """Partitions whose pending records begin at the log start, wherever that is."""
         self.has_forfeited = False
         """Whether a partition was given up with pending records, which another member will read again."""
+        self.given_up_from: dict[Partition, int] = {}
+        """The first pending record of each such partition, until `rewind_children` has seen it."""
         self._dropped: dict[Partition, _Dropped] = {}
         """The partitions that were lost because the group dropped this member, until they are
         assigned again.
@@ -192,6 +195,8 @@ class Assignment:
             self._forget(partition)
 
     def _forget(self, partition: Partition) -> None:
+        if self.is_pending(partition):
+            self.given_up_from[partition] = self._pending_from[partition]
         self.reading.pop(partition, None)
         self._lowest_read.pop(partition, None)
         self._finished.pop(partition, None)
@@ -404,6 +409,17 @@ class Assignment:
         self.has_forfeited = False
         self._missed.clear()
         self.interrupt()
+
+    def rewind_children(self, waits: Iterable[Wait]) -> None:
+        """Hand out the pending records of a partition again, if those of an ancestor will be read again by
+        another member. A key would otherwise end on an old record (rule 87).
+        """
+        for wait in waits:
+            partition = _partition_of(wait.child)
+            if self.given_up_from.get(wait.partition, wait.cut) < wait.cut and self.is_pending(partition):
+                self._rewind(partition, self._pending_from[partition])
+                self._uncommitted.pop(partition, None)
+        self.given_up_from.clear()
 
     def _rewind(self, partition: Partition, offset: int) -> None:
         """Hand out the records of a partition again from `offset` on, and count them as not finished."""

@@ -96,6 +96,8 @@ class Cursor:
     """Whether an error of the partition is in the buffer. Fetching stops until the error is raised."""
     paused: bool = False
     """Whether the program has paused the partition."""
+    is_held: bool = False
+    """Whether the partition waits for an ancestor (see `parents`)."""
     times: range | None = None
     """The range of the timestamps decoded so far. Only kept for a topic that was deleted and created again:
     name and offset do not tell its records from those of the former topic (see `Assignment.offset_after`).
@@ -136,7 +138,7 @@ class Cursor:
     @property
     def is_idle(self) -> bool:
         """Whether nothing is to be fetched now."""
-        return self.halted or self.paused or self.fetched_all
+        return self.halted or self.paused or self.is_held or self.fetched_all
 
 
 class FetchFrom(NamedTuple):

@@ -116,6 +116,8 @@ class Fetcher:
         """The reader's group, for the remedy in an error."""
         self.replan = False
         """Whether an answer has changed a cursor so that `plan` must run again. The transport resets it."""
+        self.moves = 0
+        """How often a cursor was added, removed or moved."""
         self.ends_moved = 0
         """How often compaction has moved a `stop_at`."""
         self.trimmed: dict[TopicPartition, int] = {}
@@ -149,11 +151,13 @@ class Fetcher:
         cursor = Cursor(key, topic_id, offset, offset, floating, stop_at, holes)
         cursor.fetched_epoch = cursor.read_epoch = leader_epoch
         self.cursors[key] = cursor
+        self.moves += 1
         return cursor
 
     def remove(self, key: TopicPartition) -> None:
         """Stop reading a partition. Its records in the buffer are dropped."""
         cursor = self.cursors.pop(key)
+        self.moves += 1
         self.trimmed.pop(key, None)
         self._detach(cursor)
         cursor.generation += 1
@@ -165,6 +169,7 @@ class Fetcher:
         cursor = self.cursors[key]
         self._detach(cursor)
         cursor.generation += 1
+        self.moves += 1
         # After a seek backwards the known epoch still counts, since its records were read. After a seek
         # forwards it is unknown.
         if leader_epoch is not None or offset > cursor.fetch_offset:
@@ -205,6 +210,7 @@ class Fetcher:
                 # fetched again.
                 cursor.fetch_offset = min(cursor.fetch_offset, max(cursor.stop_at, cursor.next_offset))
                 cursor.stop_at = ends[key]
+                self.moves += 1
 
     def fail(self, error: MillpondError) -> None:
         """Add an error that does not belong to a partition to the buffer."""

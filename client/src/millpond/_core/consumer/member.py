@@ -57,7 +57,7 @@ class Position(NamedTuple):
     """Text that a client of another protocol stores with the offset."""
 
 
-OffsetsCallback = Callable[[Mapping[Partition, Position]], None]
+OffsetsCallback = Callable[["Offsets"], None]
 """A callback for the committed offsets of the group. It is called once."""
 
 
@@ -507,7 +507,7 @@ class Member:
                     else:
                         on_result(None)
             case FetchOffsets(), Offsets() as offsets if sent.answer_to is not None:
-                sent.answer_to(offsets.positions)
+                sent.answer_to(offsets)
             case FetchOffsets(partitions=partitions), Offsets() as offsets:
                 self._start_reading(partitions, sent.concerns, offsets)
             case Confirm(partitions=partitions), _:

@@ -32,6 +32,7 @@ from millpond._core.producer.batch import (
 )
 from millpond._core.producer.batch_size import BatchSize
 from millpond._core.producer.keyed import IdempotencyKey, IdempotencyKeyQueue
+from millpond._core.producer.outdated import OutdatedBatches
 from millpond._core.producer.partition_queue import PartitionQueue
 from millpond.wire.errors import (
     BufferFull,
@@ -74,7 +75,10 @@ Partitioner = Callable[[bytes | None, bytes | None, int], int]
 class HashedPartition(int):
     """A partition that the caller has computed with the topic's `key_hash`, so that rule 84 applies."""
 
-    __slots__ = ()
+    placed_by: int | None = None
+    """The number of partitions with which it was computed, if that may be out of date."""
+    chosen: Container[int] = ()
+    """For `send_many`: the indexes of the records that have this partition for another reason."""
 
 
 class Preferred:
@@ -196,6 +200,7 @@ class Accumulator:
         """The brokers that give no connection or no answer, each with the time since which it is avoided. The
         sender replaces the mapping at each change, so `is` detects a change.
         """
+        self.outdated = OutdatedBatches(self)
         self.tally = UnawaitedFailures()
         self.on_settled: Callable[[list[PendingBatch]], None] = _ignore_batches
         """Called after batches are settled and their bytes are free: once for all batches of a response."""
@@ -448,10 +453,12 @@ class Accumulator:
         batch = self.new_batch(queue)
         batch.deadline = max(batch.deadline - spent_s, latest_deadline)  # batches stay ordered by deadline
         batch.columns = columns
+        batch.placed_by = len(topic.partitions)
         batch.position = position
         batch.unknown = True
         batch.close()
         queue.ready.append(batch)
+        self.outdated.note(batch)
         return batch
 
     @property
@@ -557,6 +564,7 @@ class TopicIntake:
 
     def follow(self, topic: TopicView, view: ClusterView) -> None:
         """Apply new metadata of this topic, or of a new topic with the same name."""
+        self.accumulator.outdated.follow(topic)
         self.view = topic
         self.hash_key = HASH_OF.get(topic.key_placer, topic.partition_for)
         self._can_move = len(topic.partitions) > 1
@@ -656,8 +664,10 @@ class TopicIntake:
             elif granted_bytes:
                 self._release_reservations()  # the record has its own room, and must not use a lease
             size = self.measure(value, key, headers)
+        is_chosen = False
         if partition is not None or self._partitioner is not None:
             batch = self._reserving.get(number := self.partition_of(value, key, partition))
+            is_chosen = key is not None and type(partition) is not HashedPartition
         elif key is None:
             number = None
             batch = self.hot
@@ -672,13 +682,13 @@ class TopicIntake:
             batch = self._reserve(number, size, patience_of(partition, number), granted_bytes)
             if batch is None:
                 raise NoRoomError((value, key, headers, timestamp))
-            if key is not None and self.hashes_keys(partition):
-                batch.is_hashed = True
         fields = batch.fields
         receipt._batch = batch  # noqa: SLF001 - made in this module
         receipt._position = len(fields)  # noqa: SLF001 - as above
         # A single operation adds the record, so that an interrupt cannot leave it half added.
         fields += value, key, headers, self.accumulator.now_ms if timestamp is None else timestamp
+        if is_chosen:
+            batch.chosen.append(receipt._position // RECORD_FIELDS)  # noqa: SLF001 - as above
         return receipt
 
     def _reserve(
@@ -732,6 +742,7 @@ class TopicIntake:
                     queue.close_open()
         if (batch := queue.open) is None:
             batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+            batch.placed_by = len(self.view.partitions)
             queue.close_open()  # a signal handler may have opened a batch meanwhile
             queue.open = batch
             return batch
@@ -833,16 +844,26 @@ class TopicIntake:
     # --- columns ----------------------------------------------------------------------------------------
 
     def add_columns(
-        self, queue: PartitionQueue, columns: Columns, size_bytes: int, patience_s: float = math.inf
+        self,
+        queue: PartitionQueue,
+        columns: Columns,
+        size_bytes: int,
+        patience_s: float = math.inf,
+        placed_by: int | None = None,
     ) -> PendingBatch:
-        """Add records as a closed batch at the end of the queue. The caller has taken the room already."""
+        """Add records as a closed batch at the end of the queue. The caller has taken the room already.
+
+        `placed_by`: how many partitions the topic had when the queue was chosen, if that was not just now.
+        """
         self.accumulator.tick()
         self.close(queue)
         batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
         batch.columns = columns
         batch.leased = size_bytes
+        batch.placed_by = placed_by or len(self.view.partitions)
         batch.close()
         queue.ready.append(batch)
+        self.accumulator.outdated.note(batch)
         return batch
 
     @property

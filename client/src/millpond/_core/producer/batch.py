@@ -96,9 +96,13 @@ class PendingBatch:
     and sequence number, and so must keep them.
     """
     is_hashed = False
-    """Whether the topic's `key_hash` has chosen the partition for a record (rule 84)."""
+    """After encoding: whether the topic's `key_hash` has chosen the partition for a record (rule 84)."""
+    is_misplaced = False
+    """Whether the broker has rejected its sequence number for good, because the topic has grown (rule 86)."""
     unknown = False
-    """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
+    """Whether some attempt may be in the log, or may still get there. Only a growth resets it (rules 8 and
+    86).
+    """
     last_error: MillpondError | None = None
     """The error of the last attempt."""
     acked_epoch = 0
@@ -112,8 +116,8 @@ class PendingBatch:
     separations = 0
     """How often the batch, or a part of it, was halved because a refusal named no record."""
     parts: list[PendingBatch] | None = None
-    """After a split (see `separating`), the batches that carry the records. This batch is settled once
-    all its parts are.
+    """After a split (see `separating` and `outdated`), the batches that carry the records. This batch is
+    settled once all its parts are.
     """
     places: dict[int, tuple[PendingBatch, int]]
     """After a split, each record's part and its index in that part, by original index."""
@@ -148,6 +152,10 @@ class PendingBatch:
         """The value, key, headers and timestamp of each record that was added singly. One flat list takes a
         record atomically, needs no object per record, and is sliced into columns.
         """
+        self.placed_by = 0
+        """How many partitions the topic had when the records were placed (rule 86)."""
+        self.chosen: list[int] = []
+        """The indexes of the keyed records whose partition the program has chosen. They never move."""
         self.times: Sequence[int] | int = 0
         """After encoding: the timestamp of each record, or one for all."""
         self.columns: Columns | None = None
@@ -177,6 +185,11 @@ class PendingBatch:
     def size_bytes(self) -> int:
         """Bytes of the buffer that its records use, overhead included."""
         return self.leased - self.left
+
+    @property
+    def carriers(self) -> Sequence[PendingBatch]:
+        """The batches that carry its records: its parts, or else the batch itself."""
+        return self.parts or (self,)
 
     @property
     def delay_cause(self) -> MillpondError | None:
@@ -249,7 +262,8 @@ class PendingBatch:
         """Return the encoded batch, with its queue's identity and its current sequence number."""
         producer_id, epoch = self.queue.identity or (ANONYMOUS.producer_id, ANONYMOUS.epoch)
         if self.encoded is None:
-            _, _, _, self.times = columns = self._columns()
+            _, keys, _, self.times = columns = self._columns()
+            self.is_hashed = keys is not None and (not self.chosen or self._has_hashed(keys))
             producer = producer_id, epoch, self.base_sequence
             self.encoded = pack_batch(columns, codec, producer, is_transactional=is_transactional)
             self.fields = []
@@ -262,6 +276,12 @@ class PendingBatch:
         if header != previous:  # the batch was renumbered since its last attempt
             self.encoded = bytes(seal(header, memoryview(self.encoded)[HEADER_BYTES:]).data)
         return self.encoded
+
+    def _has_hashed(self, keys: Sequence[bytes | None]) -> bool:
+        if len(self.chosen) == len(keys):
+            return False
+        chosen = set(self.chosen)
+        return any(key is not None and index not in chosen for index, key in enumerate(keys))
 
     def _columns(self) -> RecordColumns:
         """Return the records of a batch that is not encoded yet. A column without content is None."""

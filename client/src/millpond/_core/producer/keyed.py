@@ -85,21 +85,21 @@ class IdempotencyKeyQueue(PartitionQueue):
     ) -> None:
         super().__init__(topic, topic_id, partition, settle)
         self.number = number
-        self._key = key
+        self.key = key
 
     def begin(self, identity: Identity) -> None:
         """Use the identity of the key, and not the producer's."""
-        super().begin(self._key.identity)
-        self.next_sequence = self._key.sequence
+        super().begin(self.key.identity)
+        self.next_sequence = self.key.sequence
 
     def sequence(self, batch: PendingBatch) -> None:
         """Assign the sequence of the key."""
-        batch.separations = SEPARATIONS_MAX  # never split: a sequence covers the whole batch
+        (batch.root or batch).separations = SEPARATIONS_MAX  # never split: a sequence covers the whole batch
         super().sequence(batch)
 
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:
         """Record a refusal. Here OutOfOrderSequence means that the key was used for other records."""
         if isinstance(error, OutOfOrderSequence):
-            what = f"the idempotency key {self._key.text!r} was already used for different content"
+            what = f"the idempotency key {self.key.text!r} was already used for different content"
             error = InvalidRequest(reason=what)
         return super().refused(batch, error)

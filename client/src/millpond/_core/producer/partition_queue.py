@@ -19,7 +19,8 @@ between its attempts. The invariants:
 5. A batch that fails after it got a sequence number leaves a *hole*. No new batch is sent until all batches
    in flight are settled; then the queue takes a newer identity and starts from 0. The first batch of the new
    epoch fences attempts of the old one that are still under way. The same happens when a batch is split
-   because some of its records were refused.
+   because some of its records were refused. Only after a growth are the sequence numbers used again, since
+   the broker then rejects all earlier attempts.
 6. The queue takes the current identity whenever nothing is in flight. An identity can therefore be replaced
    at any time: each queue continues with its own until its batches are settled, and brokers keep epochs per
    partition. An identity is never used again.
@@ -309,6 +310,16 @@ class PartitionQueue:
         self._advance()
         return isinstance(error, ProducerFenced)
 
+    def misplaced(self, batch: PendingBatch) -> None:
+        """Record that the topic has grown, and that no attempt of the batch is written or will be
+        (rule 86).
+        """
+        batch.unknown = False
+        batch.position = None
+        batch.is_misplaced = True
+        batch.state = GIVEN_UP if batch.settled else RESEQUENCE
+        self._advance()
+
     def _missing_batch(self, batch: PendingBatch, error: MillpondError) -> PendingBatch | None:
         """Return the earlier batch that the broker expects in place of `batch`.
 
@@ -427,18 +438,23 @@ class PartitionQueue:
             self._restart_sequence()
 
     def _restart_sequence(self) -> None:
-        """Retire the identity, and put the batches that were not written back at the front of `ready`.
+        """Put the batches that were not written back at the front of `ready`, and free their numbers.
 
         A batch with a `refusal` is split, and its refused records fail.
         """
         to_renumber = [batch for batch in self.in_flight if batch.state is RESEQUENCE]
+        # A transaction has only one identity, and has to outlast a growth.
+        if len(to_renumber) == len(self.in_flight) and to_renumber[0].is_misplaced:
+            self.next_sequence = to_renumber[0].base_sequence
+        else:
+            self.retired = self.identity
+            self.identity = None
         for batch in to_renumber:
+            batch.is_misplaced = False
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
             batch.state = READY
             batch.base_sequence = -1
         self.in_flight.clear()
-        self.retired = self.identity
-        self.identity = None
         self.holed = False
         failed: list[tuple[PendingBatch, MillpondError]] = []
         for batch in reversed(to_renumber):

@@ -56,11 +56,11 @@ def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBat
         (batch.root or batch).separations += 1
         half = batch.count // 2
         groups = [list(range(half)), list(range(half, batch.count))]
-    parts = [_make_part(batch, columns, group) for group in groups if group]
+    parts = [part_of(batch, columns, group) for group in groups if group]
     if not refused:
         batch.replace_by(parts)
         return parts, None
-    failed = _make_part(batch, columns, refused)
+    failed = part_of(batch, columns, refused)
     batch.replace_by([*parts, failed])
     return parts, failed
 
@@ -87,7 +87,7 @@ def _has_truncated_positions(error: MillpondError) -> bool:
     return isinstance(error, InvalidRecord | QueueFull) and (error.positions or "").endswith(CUT)
 
 
-def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:
+def part_of(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:
     """Return a ready batch with the records of `batch` at `indexes`. `columns` are all its records."""
     part = PendingBatch(batch.queue, batch.number, batch.created_at, batch.deadline)
 
@@ -102,7 +102,9 @@ def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> Pen
     )
     part.count = len(indexes)
     part.state = BatchState.READY
-    part.is_hashed = batch.is_hashed
+    part.placed_by = batch.placed_by
+    chosen = set(batch.chosen)
+    part.chosen = [at for at, index in enumerate(indexes) if index in chosen]
     part.last_error = batch.last_error
     part.root = batch.root or batch
     if batch.root is None:

@@ -67,9 +67,10 @@ class TransactionWrites:
         """Note that a batch was acknowledged, or has failed."""
         if batch.error is not None:
             self.failed(batch.error)
-        else:
-            self._add(self.records, batch)
-            self.acknowledged_in(batch.queue.topic_id, batch.queue.partition, batch.acked_epoch)
+            return
+        for part in batch.carriers:
+            self._add(self.records, part)
+            self.acknowledged_in(part.queue.topic_id, part.queue.partition, part.acked_epoch)
 
     def acknowledged_in(self, topic_id: bytes, partition: int, leader_epoch: int) -> None:
         """Note that a partition has acknowledged a part of the transaction in this leader epoch."""

@@ -18,6 +18,7 @@ from millpond._core.cluster_view import BrokerView, ClusterUpdate, PartitionView
 from millpond._transport.connection.authorization import AUTHORIZATION_KEY
 from millpond.v1 import errors_pb2, metadata_pb2
 from millpond.wire.errors import ERRORS, InternalError, MillpondError, Outcome
+from millpond.wire.growths import Growth
 
 ERROR_METADATA_KEY: Final = "millpond-error-bin"
 """Key in the trailing metadata of a refused call or stream. The value is a serialized ErrorDetail."""
@@ -142,6 +143,7 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
         topic.min_insync,
         types.MappingProxyType(dict(topic.config)),
         topic.last_erasure,
+        tuple(Growth(growth.partitions, tuple(growth.cuts)) for growth in topic.growths),
     )
 
 

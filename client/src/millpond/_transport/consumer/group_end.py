@@ -7,35 +7,23 @@ committed offsets until the other partitions are read too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final
 
 from millpond._core.backoff import Deadline
 from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._core.consumer.member import Member, Partition, Position
+from millpond._core.consumer.member import Member, Partition
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.subscription import Offsets, Stop
 from millpond._transport.admin.ends import stop_offsets
-from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection.connection import Connection
-from millpond._transport.connection.retry import ATTEMPT_SECONDS
+from millpond._transport.consumer.group_progress import GroupProgress
 from millpond._transport.consumer.whole_ends import Ask, find_whole_ends
 from millpond.wire.errors import MillpondError
-from millpond.wire.records.record import TopicPartition
 
 POLL_SECONDS: Final = 0.1
 """The interval of checks whether the other members have also reached the end."""
-ANSWER_SECONDS: Final = 1.0
-"""How long to wait for the coordinator, which does not answer if the stream breaks."""
-
-
-class _EmptyRange(NamedTuple):
-    """Offsets without a record to read, such as markers, that follow a group's committed offset."""
-
-    committed: int
-    end: int
 
 
 class GroupEnd:
@@ -49,6 +37,7 @@ class GroupEnd:
         record_reader: RecordReader[Any, Any],
         fetcher: Fetcher,
         *,
+        progress: GroupProgress,
         ask: Ask,
         changed: Callable[[], None],
     ) -> None:
@@ -66,10 +55,7 @@ class GroupEnd:
         self._assignment = assignment
         self._record_reader = record_reader
         self._changed = changed
-        self._questions: dict[Partition, OffsetQuestion] = {}
-        self._committed: Mapping[Partition, Position] | None = None
-        self._empty: dict[Partition, _EmptyRange] = {}
-        """By partition: how far no record is known to follow the group's committed offset."""
+        self._progress = progress
 
     @property
     def is_reached(self) -> bool:
@@ -93,7 +79,6 @@ class GroupEnd:
         for key, offset in stops.items():
             partition = questions[key].topic.topic_id, key.partition
             self.stops[partition] = offset
-            self._questions[partition] = questions[key]._replace(timestamp=None)
         self._fetcher.stop_later(stops)
         self._ends_moved_at_search = ends_moved
         self._is_reached = False
@@ -138,51 +123,8 @@ class GroupEnd:
         return cursor is not None and self._fetcher.cursors.get(cursor.key) is cursor
 
     async def _fully_read_partitions(self, partitions: list[Partition]) -> set[Partition]:
-        """Return those of the partitions in which the group has no record left before the stop.
-
-        A committed offset may stay below the stop for good, if only markers follow it. So the leaders are
-        asked where the next record is.
-        """
-        committed = await self._fetch_committed_offsets(partitions)
-        if committed is None:
-            return set()
-        for partition in partitions:
-            offset = committed[partition].next_offset if partition in committed else 0
-            if partition not in self._empty or self._empty[partition].committed != offset:
-                self._empty[partition] = _EmptyRange(offset, offset)
-        unfinished: dict[TopicPartition, Partition] = {}
-        for partition in partitions:
-            if self._empty[partition].end < self.stops[partition]:
-                _, number = partition
-                unfinished[TopicPartition(self._questions[partition].topic.name, number)] = partition
-        questions = {
-            key: self._questions[partition]._replace(next_offset=self._empty[partition].end)
-            for key, partition in unfinished.items()
-        }
-        answers, _error = await ask_leaders(self._connection, questions, ATTEMPT_SECONDS)
-        for key, log in answers.items():
-            partition = unfinished[key]
-            # A log that ends before the stop has lost the records in between.
-            self.stops[partition] = min(self.stops[partition], log.log_end)
-            offset, empty_to = self._empty[partition]
-            self._empty[partition] = _EmptyRange(offset, max(empty_to, log.next_record or 0))
-        return {partition for partition in partitions if self._empty[partition].end >= self.stops[partition]}
-
-    async def _fetch_committed_offsets(
-        self, partitions: list[Partition]
-    ) -> Mapping[Partition, Position] | None:
-        """Return the group's committed offsets, or None if the coordinator does not answer in time."""
-        answered = asyncio.Event()
-
-        def take(committed: Mapping[Partition, Position]) -> None:
-            self._committed = committed
-            answered.set()
-
-        self._member.ask(partitions, take)
-        self._changed()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_SECONDS):
-                await answered.wait()
-        committed = self._committed
-        self._committed = None
-        return committed
+        """Return those of the partitions in which the group has no record left before the stop."""
+        stops = {partition: self.stops[partition] for partition in partitions}
+        read_to = await self._progress.read_to(stops)
+        self.stops |= stops
+        return {partition for partition, offset in read_to.items() if offset >= stops[partition]}

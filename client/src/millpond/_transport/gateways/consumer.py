@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from millpond._core.backoff import Deadline
 from millpond._core.consumer.member import (
     Member,
+    Offsets,
     Partition,
     PartitionsLost,
     Position,
@@ -280,9 +281,9 @@ class GroupDelegate(Openable):
         deadline = self._connection.deadline(timeout)
         answer: asyncio.Future[Mapping[Partition, Position]] = self._connection.loop.create_future()
 
-        def on_offsets(found: Mapping[Partition, Position]) -> None:
+        def on_offsets(found: Offsets) -> None:
             if not answer.done():
-                answer.set_result(found)
+                answer.set_result(found.positions)
 
         keys = self._with_topic_ids(partitions)
         self._member.ask(tuple(keys), on_offsets)

@@ -141,6 +141,7 @@ class FastSend(Exchange):
         item.id = self._socket.last_id
         item.topic_id = self.view.topic_id
         item.partition = self.partition
+        item.placed_by = len(self.view.partitions)
         if self.is_hashed:
             item.key_writer = produce_pb2.KEY_WRITER_SDK
         item.batch = pack_batch(self.columns, codec, producer)

@@ -45,6 +45,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
+from millpond.wire.growths import first_ancestor
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import Headers
 from millpond.wire.schedules import CANCELLED_MAX, PARTITIONS, SCHEDULED_TOPIC, partition_of
@@ -153,7 +154,8 @@ class Scheduler:
 
         - A message with an id goes where that id is replaced and cancelled.
         - Messages that are bound for one partition of their topic share a partition here too. Partitions
-          deliver independently, so they could otherwise lose their order (rule Q7).
+          deliver independently, so they could otherwise lose their order (rule Q7). A growth in order
+          changes nothing here.
         - Other messages take the partitions in turn. In a transaction they stay with one, since each
           partition costs the transaction a marker.
         """
@@ -164,7 +166,9 @@ class Scheduler:
         count = len(view.topics[topic].partitions) if topic in view.topics else 0
         has_fixed_partition = count == 1 or (count > 1 and message.HasField("key"))
         if has_fixed_partition:
-            return partition_of(name, f"partition {view.topics[topic].partition_for(message.key)}")
+            target = view.topics[topic]
+            number = first_ancestor(target.growths, target.partition_for(message.key))
+            return partition_of(name, f"partition {number}")
         if self._transaction is None:
             self._turn = (self._turn + 1) % PARTITIONS
         return self._turn

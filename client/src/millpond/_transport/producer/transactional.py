@@ -237,8 +237,14 @@ class Transactional:
         try:
             if self._staging is not None:
                 await self._staging.settled(deadline)
+            outdated = self._pipeline.accumulator.outdated
+            splits = outdated.splits
             is_sent = await self._request_commit_early(writes, deadline)
             await self._pipeline.flush(self._connection.left_s(deadline))
+            if is_sent and outdated.splits != splits:
+                # The early request waits for records that a growth has moved to other partitions.
+                self._end_stream.close()
+                is_sent = False
         except OperationTimeout as late:
             await self.abort(writes)
             late.outcome = Outcome.UNKNOWN if writes.is_in_doubt else Outcome.NOT_WRITTEN

@@ -44,6 +44,20 @@ class UnknownPartition(
     message = "topic {topic!r} has no partition {partition}; it has {partitions}, numbered from 0"
 
 
+class TopicGrown(
+    MillpondError, code=ErrorCode.TOPIC_GROWN, status="ABORTED", retriable=True, refresh_metadata=True
+):
+    """The topic has got more partitions since the records were assigned to theirs.
+
+    Producers handle this themselves: they assign the records again, and keep their order.
+    """
+
+    topic: str
+    partitions: int
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "topic {topic!r} has grown to {partitions} partitions"
+
+
 class NotEnoughBrokers(MillpondError, code=ErrorCode.NOT_ENOUGH_BROKERS, status="FAILED_PRECONDITION"):
     """The requested number of replicas exceeds the number of brokers."""
 

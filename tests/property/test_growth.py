@@ -1,0 +1,270 @@
+"""Whole simulated brokers grow a topic, and each key's records stay in order (rules 85 to 87)."""
+
+import asyncio
+from collections import defaultdict
+
+import pytest
+
+from millpond import TopicPartition
+from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
+from millpond.v1 import produce_pb2
+from millpond.wire.partitioner import partition_for
+from tests.sim.cluster.script import play, state_of, within
+from tests.sim.cluster.sdk import SdkProcess
+
+KEYS = [b"key-%d" % number for number in range(24)]
+
+
+def by_key(records):
+    found = defaultdict(list)
+    for record in records:
+        found[record.key].append(int(record.value))
+    return dict(found)
+
+
+def counted(rounds):
+    return {key: list(range(rounds)) for key in KEYS}
+
+
+async def read(client, topic="t", **options):
+    async with client.consumer(topic, **{"stop": "end"} | options) as consumer:
+        return [record async for record in consumer]
+
+
+async def send_round(producer, number, **options):
+    await producer.send_many("t", [b"%d" % number] * len(KEYS), keys=KEYS, **options)
+
+
+async def grown(client, *counts, each=3):
+    """Write `each` rounds with each of these numbers of partitions. Returns how many rounds that is."""
+    await client.admin.create_topic("t", partitions=counts[0])
+    async with client.producer() as producer:
+        for at, count in enumerate(counts):
+            await client.admin.alter_topic("t", partitions=count)
+            for number in range(each):
+                await send_round(producer, at * each + number)
+    return each * len(counts)
+
+
+async def enqueue_round(producer, number):
+    for key in KEYS:
+        await producer.enqueue("t", b"%d" % number, key=key)
+
+
+async def with_idempotency_key(producer, number):
+    await send_round(producer, number, idempotency_key=f"round-{number}")
+
+
+async def in_transaction(producer, number):
+    async with producer.transaction():
+        await enqueue_round(producer, number)
+
+
+async def with_priority(producer, number):
+    await send_round(producer, number, priority="high")
+
+
+async def scheduled(producer, number):
+    await asyncio.gather(*(producer.schedule("t", b"%d" % number, key=key, delay=0.01) for key in KEYS))
+
+
+@pytest.mark.parametrize("brokers", [1, 3])
+@pytest.mark.parametrize(
+    "write", [enqueue_round, send_round, with_idempotency_key, in_transaction, with_priority, scheduled]
+)
+def test_a_topic_grows_twice_under_load(write, brokers):
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=2)
+        rounds = 0
+        options = {"transactional_id": "writer"} if write is in_transaction else {}
+        async with client.producer(**options) as producer:
+            for count in (2, 4, 12):
+                growing = asyncio.ensure_future(client.admin.alter_topic("t", partitions=count))
+                is_last = False
+                while not is_last:
+                    is_last = growing.done()
+                    await write(producer, rounds)
+                    rounds += 1
+                    await asyncio.sleep(0.001)
+                await growing
+        await asyncio.sleep(3 if write is scheduled else 0)
+        records = await read(client)
+        assert by_key(records) == by_key(await read(client, group="g")) == counted(rounds)
+        assert {record.partition for record in records} >= {partition_for(key, 12) for key in KEYS}
+
+    play(story, brokers=brokers, voters=brokers)
+
+
+@pytest.mark.parametrize("is_transactional", [False, True])
+def test_buffered_records_move_with_their_keys_and_chosen_ones_stay(is_transactional):
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=1)
+        options = {"transactional_id": "writer"} if is_transactional else {}
+        async with client.producer(linger=30, **options) as producer:
+
+            async def write():
+                hashed = [await producer.enqueue("t", b"0", key=key) for key in KEYS]
+                chosen = [await producer.enqueue("t", b"0", key=key, partition=0) for key in KEYS]
+                await client.admin.alter_topic("t", partitions=4)
+                await producer.flush()
+                return [(await delivery).partition for delivery in hashed + chosen]
+
+            if is_transactional:
+                async with producer.transaction():
+                    partitions = await write()
+            else:
+                partitions = await write()
+        assert partitions == [partition_for(key, 4) for key in KEYS] + [0] * len(KEYS)
+        assert len(await read(client)) == 2 * len(KEYS)
+
+    play(story)
+
+
+def test_a_member_waits_until_another_has_committed_the_parent():
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2)
+        options = {"group": "g", "commit": "manual"}
+        async with client.consumer("t", **options) as one, client.consumer("t", **options) as two:
+            await within(20, lambda: one.assignment and two.assignment)
+            parent, child = sorted((one, two), key=lambda member: member.assignment)
+            records = []
+            while polled := await parent.poll():
+                records += polled
+            assert await child.poll(timeout=5) == []
+            await parent.commit()
+            while polled := await child.poll(timeout=2):
+                records += polled
+        assert by_key(records) == counted(rounds)
+
+    play(story)
+
+
+def test_uncommitted_records_of_a_child_come_again_after_those_of_its_parent():
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 4)
+        options = {"group": "g", "commit": "manual", "assignor": "range"}
+        records = []
+
+        async def drain(*members):
+            for _ in range(4):
+                for member in members:
+                    records.extend(await member.poll())
+                    if len(members) > 1:
+                        await member.commit()
+
+        async with client.consumer("t", **options) as one:
+            await drain(one)
+            async with client.consumer("t", **options) as two, client.consumer("t", **options) as three:
+                await one.poll(timeout=5)
+                await drain(one, two, three)
+        assert {numbers[-1] for numbers in by_key(records).values()} == {rounds - 1}
+
+    for seed in range(3):
+        play(story, seed=seed)
+
+
+def test_readers_with_part_of_the_topic_do_not_wait_for_the_rest():
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 4)
+        everything = await read(client)
+        assert by_key(await read(client, group="g", commit="manual")) == counted(rounds)
+        assert await read(client, partitions=[3]) == [it for it in everything if it.partition == 3]
+        for options in ({}, {"group": "early"}):
+            assert {it[:3] for it in await read(client, stop=2, **options)} == {
+                it[:3] for it in everything if it.offset < 2
+            }
+        await client.admin.trim("t", before={0: sum(it.partition == 0 for it in everything)})
+        assert len(await read(client)) == sum(it.partition > 0 for it in everything)
+
+    play(story)
+
+
+def test_a_seek_back_in_the_parent_holds_the_child_again():
+    async def story(_world, client):
+        rounds = await grown(client, 1, 4, each=20)
+        async with client.consumer("t") as consumer:
+            for _ in range(2):
+                assert by_key([await anext(consumer) for _ in range(rounds * len(KEYS))]) == counted(rounds)
+                for key in reversed(consumer.assignment):
+                    await consumer.seek(*key, to="beginning")
+                    await asyncio.sleep(0.1)
+
+    play(story)
+
+
+def test_a_parent_without_keys_holds_nobody_back():
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.producer() as producer, client.consumer("t") as consumer:
+            consumer.pause(TopicPartition("t", 0))
+            await producer.send("t", b"0")
+            await client.admin.alter_topic("t", partitions=2)
+            await producer.send("t", b"1", partition=1)
+            assert [record.value for record in await consumer.poll(timeout=5)] == [b"1"]
+
+    play(story)
+
+
+def test_another_count_needs_the_option():
+    async def story(_world, client):
+        await grown(client, 2)
+        with pytest.raises(InvalidRequest):
+            await client.admin.alter_topic("t", partitions=3)
+        assert len((await client.admin.alter_topic("t", partitions=3, reorder_keys=True)).partitions) == 3
+
+    play(story)
+
+
+def test_a_topic_with_an_offline_partition_stays_as_it_is_and_writable():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=3, replicas=1)
+        world.hosts[state_of(world, "t", 2).leader].kill()
+        with pytest.raises(MillpondError):
+            await client.admin.alter_topic("t", partitions=6, timeout=10)
+        async with client.producer() as producer:
+            await producer.send("t", b"0", partition=0, timeout=1)
+        assert len(world.image.topics[world.image.topic_ids["t"]].partitions) == 3
+
+    play(story)
+
+
+@pytest.mark.parametrize("kills_controller", [False, True])
+def test_a_growth_ends_by_itself(kills_controller):
+    async def story(world, client):
+        rounds = await grown(client, 3)
+        topic_id, command = world.image.topic_ids["t"], SdkProcess(world, 101, "command")
+        command.run(lambda own: own.admin.alter_topic("t", partitions=6))
+        async with asyncio.timeout(10):
+            while world.image.topics[topic_id].growing is None:
+                await asyncio.sleep(0.0001)
+        command.crash()
+        if kills_controller:
+            world.hosts[world.image.controller_id].kill()
+        async with client.producer() as producer:
+            await send_round(producer, rounds)
+        await within(20, lambda: world.image.topics[topic_id].growing is None)
+        assert kills_controller or len(world.image.topics[topic_id].partitions) == 6
+        assert by_key(await read(client)) == counted(rounds + 1)
+
+    play(story)
+
+
+def test_a_producer_that_does_not_say_how_it_placed_a_key_cannot_misplace_it(monkeypatch):
+    async def story(_world, client):
+        await grown(client, 1, 2)
+        serialize = produce_pb2.ProduceRequest.SerializeToString
+
+        def as_before_the_growth(request):
+            for batch in request.batches:
+                batch.partition = batch.placed_by = 0
+            return serialize(request)
+
+        monkeypatch.setattr(produce_pb2.ProduceRequest, "SerializeToString", as_before_the_growth)
+        stays, moves = (next(key for key in KEYS if partition_for(key, 2) == number) for number in (0, 1))
+        async with client.producer() as producer:
+            await producer.send("t", b"6", key=stays)
+        async with client.producer() as producer:
+            with pytest.raises(InvalidRecord):
+                await producer.send("t", b"6", key=moves)
+
+    play(story)
