@@ -173,7 +173,7 @@ def test_readers_with_part_of_the_topic_do_not_wait_for_the_rest():
             assert {it[:3] for it in await read(client, stop=2, **options)} == {
                 it[:3] for it in everything if it.offset < 2
             }
-        await client.admin.trim("t", before={0: sum(it.partition == 0 for it in everything)})
+        await client.admin.trim_topic("t", before="end", partition=0)
         assert len(await read(client)) == sum(it.partition > 0 for it in everything)
 
     play(story)
@@ -188,6 +188,25 @@ def test_a_seek_back_in_the_parent_holds_the_child_again():
                 for key in reversed(consumer.assignment):
                     await consumer.seek(*key, to="beginning")
                     await asyncio.sleep(0.1)
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_an_ordered_queue_that_begins_before_the_growths_keeps_the_order(is_stored):
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 6)
+        handled = []
+        if is_stored:
+            await client.admin.create_queue("t", group="g", order="key")
+        async with client.worker("t", group="g", **({} if is_stored else {"order": "key"})) as worker:
+            async with asyncio.timeout(30):
+                async for message in worker:
+                    handled.append(message)
+                    await message.ack()
+                    if len(handled) == rounds * len(KEYS):
+                        break
+        assert by_key(handled) == counted(rounds)
 
     play(story)
 
@@ -267,4 +286,4 @@ def test_a_producer_that_does_not_say_how_it_placed_a_key_cannot_misplace_it(mon
             with pytest.raises(InvalidRecord):
                 await producer.send("t", b"6", key=moves)
 
-    play(story)
+    play(story, brokers=1, voters=1)

@@ -34,6 +34,7 @@ from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.rate import SharedBucket
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.ancestor_wait import AncestorWait
 from millpond_broker.queues.batches import expiry_of
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
@@ -138,6 +139,7 @@ class Dispatcher:
         filter_turns: FilterTurns,
         unpacked: UnpackedBatches,
         awaiting_calls: AwaitingCalls,
+        ancestor_wait: AncestorWait,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
 
@@ -159,6 +161,7 @@ class Dispatcher:
         """None until the state is loaded, and again once the dispatcher is ending."""
         self.counters: Final = counters
         self.awaiting_calls: Final = awaiting_calls
+        self.ancestor_wait: Final = ancestor_wait
         self._ask = ask
         self._unpacked = unpacked
         self._clock = clock
@@ -402,6 +405,8 @@ class Dispatcher:
         table = self.table
         if table is None or table.is_unlisted(subscription.worker):
             return 0
+        if table.is_in_order and self.ancestor_wait.holds():
+            return 0
         rate = rate or table.settings.rate or 0.0
         if table.settings.rate and main_topic_of(self.group):  # a task's rate never lifts its queue's
             rate = min(rate, table.settings.rate)
@@ -549,6 +554,7 @@ class Dispatcher:
             helpers = [
                 tasks.create_task(self._step_writer.run(table), name="store"),
                 tasks.create_task(self._letter_writer.run(table.letters), name="dead letters"),
+                tasks.create_task(self.ancestor_wait.run(self.wake), name="ancestors"),
             ]
             idle_since = self._clock.monotonic()
             while self._is_leading and self.partition.log is not None:

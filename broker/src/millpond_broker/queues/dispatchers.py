@@ -18,6 +18,7 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, ReadProgress
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.ancestor_wait import AncestorWait
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Died, Dispatcher, Handover
@@ -67,6 +68,7 @@ class Dispatchers:
         count: Callable[[bytes], int],
         has_letters: Callable[[bytes], bool],
         died: Died,
+        ancestor_wait: Callable[[str, bytes, int], AncestorWait],
     ) -> None:
         """Create the owner; no dispatcher can start before `run`.
 
@@ -84,6 +86,7 @@ class Dispatchers:
         self._count = count
         self._has_letters = has_letters
         self._died = died
+        self._ancestor_wait = ancestor_wait
         self.unpacked: Final = UnpackedBatches()
         """The large batches that were unpacked for leases lately, for all groups."""
         self.counters: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
@@ -150,6 +153,7 @@ class Dispatchers:
             filter_turns=self._filter_turns,
             unpacked=self.unpacked,
             awaiting_calls=self._awaiting_calls,
+            ancestor_wait=self._ancestor_wait(group, topic_id, number),
             handover=self._handovers.get(leader, {}).get(group),
             has_letters=self._has_letters(topic_id),
             counters=self.counters.get((group, topic_id, number)) or QueueCounters(),

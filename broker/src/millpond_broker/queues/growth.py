@@ -21,10 +21,12 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond.wire.feature_levels import GROWTH_LEVEL, ONCE_UPGRADED
+from millpond.wire.growths import Ancestor, ancestors
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.commands import EndGrowth
+from millpond_broker.core.metadata.growths import growths_of
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, TopicImage
 from millpond_broker.core.metadata.key_writers import has_kafka_writers, may_have_hashed_keys
 from millpond_broker.core.metadata.results import Refused
@@ -34,6 +36,7 @@ from millpond_broker.core.queues.administration import describe
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.queues.ancestor_wait import AncestorWait
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.replication.cuts import committed_end
 from millpond_broker.replication.keyed_records import KeySearch
@@ -85,11 +88,24 @@ class _Cut(NamedTuple):
     offset: int
 
 
-_Request = _Count | _Search | _FindCut
+class _CheckCut(NamedTuple):
+    """Asks a partition's leader for `_Settled`: whether a queue has no message left before the cut."""
+
+    group: str
+    cut: int
+    topic_id: str
+    partition: int
+
+
+class _Settled(NamedTuple):
+    is_settled: bool
+
+
+_Request = _Count | _Search | _FindCut | _CheckCut
 _Question = Callable[[str, int], _Request]
 _CODEC: Final = EventCodec(
     {"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched}
-    | {"find-cut": _FindCut, "cut": _Cut}
+    | {"find-cut": _FindCut, "cut": _Cut, "check-cut": _CheckCut, "settled": _Settled}
 )
 
 
@@ -204,6 +220,20 @@ class Growth:
             with suppress(MillpondError, TimeoutError):
                 await self._metadata.propose(EndGrowth(topic.topic_id, number))
 
+    def ancestor_wait(self, group: str, topic_id: bytes, number: int) -> AncestorWait:
+        """Return the wait of a queue's dispatcher for the ancestors of its partition."""
+
+        async def is_settled(ancestor: Ancestor) -> bool:
+            if (topic := self.topic_of(topic_id)) is None:
+                return False
+            (answer,) = await self._ask_all(
+                partial(_CheckCut, group, ancestor.cut), [(topic, ancestor.partition)]
+            )
+            return bool(answer.is_settled)
+
+        topic = self.topic_of(topic_id)
+        return AncestorWait(ancestors(() if topic is None else growths_of(topic), number), is_settled)
+
     async def count_unsettled(self, topic: TopicImage, group: str) -> int:
         """Count a queue's messages that are ready, leased or waiting, in one topic. Raises BrokerNotReady."""
         answers = await self._ask_all(partial(_Count, group), _places_of([topic]))
@@ -238,9 +268,11 @@ class Growth:
             return await self._respond(request)
         return _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
 
-    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut:
+    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | _Settled:
         if isinstance(request, _Count):
             return await self._count(request)
+        if isinstance(request, _CheckCut):
+            return await self._check_cut(request)
         try:
             partition = self._partitions.find(bytes.fromhex(request.topic_id), request.partition)
         except MillpondError as error:  # the metadata of either broker may be behind
@@ -258,6 +290,18 @@ class Growth:
             ) from None
         # Readers need not wait for a partition that has no keys.
         return _Cut(end if await self._search.has_keys(partition) else 0)
+
+    async def _check_cut(self, request: _CheckCut) -> _Settled:
+        place = bytes.fromhex(request.topic_id), request.partition
+        try:
+            progress = (await self._dispatchers.view(request.group, *place)).progress
+        except TimeoutError:
+            return _Settled(is_settled=False)
+        bounds = self._partitions.find(*place).bounds()
+        unsettled = progress.cover_unsettled(bounds.log_start, min(request.cut, bounds.log_end))
+        for redriven in progress.reopened:
+            unsettled.discard(*redriven)
+        return _Settled(is_settled=not unsettled)
 
     async def _count(self, request: _Count) -> _Counted:
         place = bytes.fromhex(request.topic_id), request.partition

@@ -162,6 +162,7 @@ class WorkQueues:
             count=self._count_partitions,
             has_letters=lambda topic_id: not is_dead_letter_topic(metadata.image, topic_id),
             died=self._webhooks.died,
+            ancestor_wait=lambda *queue: self.growth.ancestor_wait(*queue),  # noqa: PLW0108 - `growth` is set later
         )
         self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
         self._sessions: WeakKeyDictionary[WorkSession, None] = WeakKeyDictionary()
@@ -172,7 +173,7 @@ class WorkQueues:
         self.saving: Final = Saving(partitions, self._read_part_for_backup, self._dispatchers, clock.now_ms)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
-        self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)
+        self.growth: Final[Growth] = Growth(metadata, partitions, self._dispatchers, others, broker_id)
         self.priorities: Final = PriorityGuard(metadata, self._dispatchers, self.growth)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
@@ -445,7 +446,7 @@ class WorkQueues:
         now = self._clock.monotonic()
         dispatcher.catch_up(table, now)
         if _receivable(table, now):
-            return dispatcher.room(call, 0.0, now) > 0
+            return dispatcher.room(call, 0.0, now) > 0 or dispatcher.ancestor_wait.is_undecided
         return table.records.is_preparing(end, self._clock.now_ms())
 
     async def _hand_out(

@@ -564,6 +564,8 @@ class TargetWriter:
         ]
         self._log.batch_changes += 1
         await self._log.ask(Produce([batch.place], again=plain))
+        while self._log.messages.pending.mark_due(max(batch.opened.due_ms), MESSAGES_MAX):
+            pass  # later messages must not be chosen before them
         if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence
             self._sequences[bytes.fromhex(opened.produced_to), opened.partition] = opened.sequence
 
