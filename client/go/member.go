@@ -203,7 +203,7 @@ func (m *member) join() *Error {
 		Group: m.group, MemberId: m.id, Topics: topics, IsReturning: m.isReturning,
 		Pattern: fmt.Sprintf("%x", sha256.Sum256([]byte(names))), MetadataVersion: v.version,
 		PreviousMemberId: m.previousID, SessionMs: proto.Uint32(uint32(m.session.Milliseconds())),
-		Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()),
+		Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), FollowsCuts: true,
 	}}})
 	return err
 }

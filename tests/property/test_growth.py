@@ -131,6 +131,8 @@ def test_a_member_waits_until_another_has_committed_the_parent():
             while polled := await parent.poll():
                 records += polled
             assert await child.poll(timeout=5) == []
+            described = await client.admin.describe_group("g")
+            assert [offset.waits_for for offset in described.offsets] == [None, 0]
             await parent.commit()
             while polled := await child.poll(timeout=2):
                 records += polled
@@ -198,7 +200,7 @@ def test_an_ordered_queue_that_begins_before_the_growths_keeps_the_order(is_stor
         rounds = await grown(client, 1, 2, 6)
         handled = []
         if is_stored:
-            await client.admin.create_queue("t", group="g", order="key")
+            await client.admin.alter_queue("t", "g", order="key")
         async with client.worker("t", group="g", **({} if is_stored else {"order": "key"})) as worker:
             async with asyncio.timeout(30):
                 async for message in worker:

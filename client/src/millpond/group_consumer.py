@@ -183,6 +183,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             assignor=assignor,
             session_s=session_timeout,
             progress=self._apply_member_events,
+            follows_cuts=True,
         )
         self._transactional = None if producer is None else part_of(producer).transactions()
         self._session_timeout = session_timeout

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakSet
 
 from millpond.wire.errors import (
     InvalidRequest,
@@ -440,6 +441,7 @@ class Groups:
 
         self._coordinators = Coordinators(GROUPS, partitions, metadata, start, broker_id)
         self._action_events = ActionEvents(metadata)
+        self._member_streams: WeakSet[MemberStream] = WeakSet()
         self.lag: Final = LagMonitor(
             self._coordinators.serving,
             self.topics,
@@ -460,7 +462,12 @@ class Groups:
 
     def stream(self) -> MemberStream:
         """Return a new stream for a member."""
-        return MemberStream(self._coordinators.of)
+        self._member_streams.add(stream := MemberStream(self._coordinators.of))
+        return stream
+
+    def has_unordered_reader(self, topic: str) -> bool:
+        """Whether a connected member would not keep a topic's order through a growth (rule 82)."""
+        return any(topic in stream.unordered_topics for stream in self._member_streams)
 
     async def ask(self, group: str, request: object) -> Any:
         """Return the reply of the group's coordinator. The caller sets the deadline.

@@ -10,7 +10,7 @@ the changes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -65,6 +65,8 @@ class MemberStream:
         self._find = find
         self._coordinator: GroupCoordinator | None = None
         self._group = self._member = ""
+        self.unordered_topics: Container[str] = ()
+        """The topics of a member that would not keep their order through a growth (rule 82)."""
         self._epoch = 0
         """The latest epoch that the member was told."""
         self._responses: list[Response] = []
@@ -232,6 +234,7 @@ class MemberStream:
     def close(self) -> None:
         """Release the closed stream. The member's session continues without it."""
         self._is_closed = True
+        self.unordered_topics = ()
         self._responses.clear()
         if self._coordinator is not None:
             self._coordinator.detach(self)

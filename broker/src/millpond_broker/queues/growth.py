@@ -27,12 +27,13 @@ from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.commands import EndGrowth
 from millpond_broker.core.metadata.growths import growths_of
-from millpond_broker.core.metadata.image import EMPTY, MetadataImage, TopicImage
+from millpond_broker.core.metadata.image import EMPTY, BrokerState, TopicImage
 from millpond_broker.core.metadata.key_writers import has_kafka_writers, may_have_hashed_keys
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topics import check_may_grow
 from millpond_broker.core.queues.administration import describe
+from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
@@ -42,6 +43,7 @@ from millpond_broker.replication.cuts import committed_end
 from millpond_broker.replication.keyed_records import KeySearch
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.system import Clock
 
 FOR_LEADER: Final = ""
 """As the group of a `Coordinate`, this marks a question to a partition's leader. No group has this name."""
@@ -50,6 +52,8 @@ AT_ONCE: Final = 16
 CUTS_SECONDS_MAX: Final = 1.5
 """How long a growth holds producers back for each AT_ONCE partitions, before it is cancelled."""
 RETRY_SECONDS: Final = 0.1
+KAFKA_SECONDS: Final = 600.0
+"""How long a Kafka client counts as a writer. It refreshes its metadata after half of that."""
 
 
 class _Count(NamedTuple):
@@ -101,11 +105,23 @@ class _Settled(NamedTuple):
     is_settled: bool
 
 
-_Request = _Count | _Search | _FindCut | _CheckCut
+class _FindClients(NamedTuple):
+    """Asks a broker for `_Clients`."""
+
+    topic_id: str
+
+
+class _Clients(NamedTuple):
+    why: str
+    """Which of the broker's clients would not keep the topic's order through a growth; empty if none."""
+
+
+_Request = _Count | _Search | _FindCut | _CheckCut | _FindClients
 _Question = Callable[[str, int], _Request]
 _CODEC: Final = EventCodec(
     {"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched}
     | {"find-cut": _FindCut, "cut": _Cut, "check-cut": _CheckCut, "settled": _Settled}
+    | {"find-clients": _FindClients, "clients": _Clients}
 )
 
 
@@ -119,7 +135,12 @@ class Growth:
         dispatchers: Dispatchers,
         others: OtherBrokers,
         broker_id: int,
+        *,
+        groups: Groups,
+        clock: Clock,
     ) -> None:
+        self._groups = groups
+        self._clock = clock
         self._metadata = metadata
         self._partitions = partitions
         self._dispatchers = dispatchers
@@ -159,25 +180,57 @@ class Growth:
         ]
         await self._check_queues(topic, _places_of(changing))
         # A standby follows its source, and the keys of a task queue only identify jobs.
-        if reorders_keys or not changing or image.role.is_read_only or is_queue_of_app(name):
+        if not changing or image.role.is_read_only or is_queue_of_app(name):
             return []
         if len(topic.partitions) < partitions:
             check_may_grow(topic)  # no option helps a compacted topic
+        change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
         in_order = []
         for each in changing:
-            why = "most keys would move" if is_rehashed else _why_out_of_order(image, each, partitions)
+            try:
+                why = (
+                    "most keys would move" if is_rehashed else await self._why_out_of_order(each, partitions)
+                )
+            except BrokerNotReady:
+                if not reorders_keys:
+                    raise
+                continue
             if not why:
-                in_order.append(each)
-            elif await self.has_keys(each):
-                change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
+                in_order.append(each.topic_id)
+            elif not reorders_keys and await self.has_keys(each):
                 raise InvalidRequest(
                     reason=f"{each.name!r} has keyed records, and new ones could be read before the old"
                     f" ones of their keys: {why}. To give up that order: millpond topic alter {name} {change}"
                     " --reorder-keys (`millpond apply` has the same option, and the API has `reorder_keys`)"
                 )
+        return in_order
+
+    async def _why_out_of_order(self, topic: TopicImage, partitions: int) -> str:
+        """Return why a growth cannot keep the order of the topic's keys; empty if it can. Raises
+        BrokerNotReady if it cannot now.
+        """
+        image, count = self._metadata.image, len(topic.partitions)
+        if topic.name.endswith(DEAD_LETTERS):
+            return "dead letters are not placed by their keys"
+        if has_kafka_writers(topic):
+            return "Kafka clients place its keys"
+        if image.feature_level < GROWTH_LEVEL:
+            return f"topics grow in order {ONCE_UPGRADED}"
+        if partitions % count:
+            multiple = count * math.ceil(partitions / count)
+            return (
+                f"only a multiple of its {count} partitions keeps the order, such as --partitions {multiple}"
+            )
+        for broker in image.brokers.values():
+            if broker.state is not BrokerState.FENCED:
+                answer: _Clients = await self._ask_broker(
+                    broker.broker_id, _FindClients(topic.topic_id.hex())
+                )
+                if answer.why:
+                    return answer.why
         # A trial, so that a long search or a partition that is offline holds no producer back.
-        await self._ask_all(partial(_FindCut, 0), _places_of(in_order))
-        return [each.topic_id for each in in_order]
+        await self._ask_all(partial(_FindCut, 0), _places_of([topic]))
+        return ""
 
     async def _check_queues(self, topic: TopicImage, places: Sequence[tuple[TopicImage, int]]) -> None:
         """Raise InvalidRequest if a queue of the topic has an order, and messages in these partitions."""
@@ -264,13 +317,20 @@ class Growth:
         leader = topic.partitions[number].leader
         if leader is None:
             raise BrokerNotReady(reason=f"{topic.name}-{number} has no leader that could check its order")
-        if leader == self._broker_id:
-            return await self._respond(request)
-        return _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
+        return await self._ask_broker(leader, request)
 
-    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | _Settled:
+    async def _ask_broker(self, broker_id: int, request: _Request) -> Any:
+        if broker_id == self._broker_id:
+            return await self._respond(request)
+        return _CODEC.decode(
+            await self._others.ask(broker_id, Coordinate(FOR_LEADER, _CODEC.encode(request)))
+        )
+
+    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | _Settled | _Clients:
         if isinstance(request, _Count):
             return await self._count(request)
+        if isinstance(request, _FindClients):
+            return _Clients(self._unordered_clients(bytes.fromhex(request.topic_id)))
         if isinstance(request, _CheckCut):
             return await self._check_cut(request)
         try:
@@ -290,6 +350,20 @@ class Growth:
             ) from None
         # Readers need not wait for a partition that has no keys.
         return _Cut(end if await self._search.has_keys(partition) else 0)
+
+    def _unordered_clients(self, topic_id: bytes) -> str:
+        if (topic := self.topic_of(topic_id)) is None:
+            return ""
+        for number in range(len(topic.partitions)):
+            with suppress(MillpondError):  # this broker has no replica
+                sent_at = self._partitions.find(topic_id, number).kafka_keys_at
+                if self._clock.monotonic() - sent_at < KAFKA_SECONDS:
+                    return (
+                        "Kafka clients have written keys in the last ten minutes, and place them themselves"
+                    )
+        if self._groups.has_unordered_reader(topic.name):
+            return "a group reads it with Kafka clients, or with clients of an earlier release"
+        return ""
 
     async def _check_cut(self, request: _CheckCut) -> _Settled:
         place = bytes.fromhex(request.topic_id), request.partition
@@ -333,18 +407,3 @@ class Growth:
 
 def _places_of(topics: Sequence[TopicImage]) -> list[tuple[TopicImage, int]]:
     return [(topic, number) for topic in topics for number in range(len(topic.partitions))]
-
-
-def _why_out_of_order(image: MetadataImage, topic: TopicImage, partitions: int) -> str:
-    """Return why a growth cannot keep the order of the topic's keys; empty if it can."""
-    count = len(topic.partitions)
-    if topic.name.endswith(DEAD_LETTERS):
-        return "dead letters are not placed by their keys"
-    if has_kafka_writers(topic):
-        return "Kafka clients write to it, and choose their partitions themselves"
-    if image.feature_level < GROWTH_LEVEL:
-        return f"topics grow in order {ONCE_UPGRADED}"
-    if partitions % count:
-        multiple = count * math.ceil(partitions / count)
-        return f"only a multiple of its {count} partitions keeps the order, such as --partitions {multiple}"
-    return ""

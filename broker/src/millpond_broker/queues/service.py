@@ -173,7 +173,9 @@ class WorkQueues:
         self.saving: Final = Saving(partitions, self._read_part_for_backup, self._dispatchers, clock.now_ms)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
-        self.growth: Final[Growth] = Growth(metadata, partitions, self._dispatchers, others, broker_id)
+        self.growth: Final[Growth] = Growth(
+            metadata, partitions, self._dispatchers, others, broker_id, groups=groups, clock=clock
+        )
         self.priorities: Final = PriorityGuard(metadata, self._dispatchers, self.growth)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)

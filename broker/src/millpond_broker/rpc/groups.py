@@ -67,6 +67,7 @@ class GroupService:
                     if quota is not None:
                         quota.check_group(request.join.group)
                     stream.join(request.request_id, _join_request(request.join, client_id, address))
+                    stream.unordered_topics = () if request.join.follows_cuts else {*request.join.topics}
                 else:
                     _dispatch_request(stream, request)
 

@@ -284,6 +284,8 @@ class ProduceSession:
                 partition = self._partitions.find(batch.topic_id, batch.partition)
                 if grown is not None and (batch.placed_by or batch.key_writer == SDK):
                     check_placement(grown, partition, batch.data, batch.placed_by)
+                if batch.key_writer and batch.key_writer != SDK:
+                    partition.kafka_keys_at = self._received_at
                 is_coalesced = False
                 if coalescer.has_begun(partition):
                     is_coalesced = acks is Acks.ALL and not has_depth and self._may_coalesce(batch)

@@ -365,7 +365,7 @@ type AlterTopicRequest struct {
 	// The replica count for new partitions, and the upper limit of `min_insync`. Existing partitions change
 	// only through a reassignment. Absent: unchanged.
 	Replicas *uint32 `protobuf:"varint,6,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
-	// Add partitions even if the topic has keyed records. A key's new records may then be read before its old ones.
+	// Add partitions or change `key_hash` even if that cannot keep the order of the topic's keyed records.
 	ReorderKeys   bool `protobuf:"varint,7,opt,name=reorder_keys,json=reorderKeys,proto3" json:"reorder_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

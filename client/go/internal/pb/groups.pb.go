@@ -641,7 +641,9 @@ type JoinGroup struct {
 	Host string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
 	Pid  uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
 	// The member leaves out the records in `GroupOffsets.skips`. Needs feature level 29.
-	FollowsSkips  bool `protobuf:"varint,12,opt,name=follows_skips,json=followsSkips,proto3" json:"follows_skips,omitempty"`
+	FollowsSkips bool `protobuf:"varint,12,opt,name=follows_skips,json=followsSkips,proto3" json:"follows_skips,omitempty"`
+	// The member keeps the order of `Topic.growths`. Otherwise its topics grow only with `reorder_keys`.
+	FollowsCuts   bool `protobuf:"varint,13,opt,name=follows_cuts,json=followsCuts,proto3" json:"follows_cuts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -756,6 +758,13 @@ func (x *JoinGroup) GetPid() uint32 {
 func (x *JoinGroup) GetFollowsSkips() bool {
 	if x != nil {
 		return x.FollowsSkips
+	}
+	return false
+}
+
+func (x *JoinGroup) GetFollowsCuts() bool {
+	if x != nil {
+		return x.FollowsCuts
 	}
 	return false
 }
@@ -2388,7 +2397,7 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x06commit\x18\x05 \x01(\v2 .millpond.v1.CommitOffsetsResultH\x00R\x06commit\x125\n" +
 	"\aoffsets\x18\x06 \x01(\v2\x19.millpond.v1.GroupOffsetsH\x00R\aoffsetsB\n" +
 	"\n" +
-	"\bresponse\"\x86\x03\n" +
+	"\bresponse\"\xa9\x03\n" +
 	"\tJoinGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x16\n" +
@@ -2403,7 +2412,8 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x04host\x18\n" +
 	" \x01(\tR\x04host\x12\x10\n" +
 	"\x03pid\x18\v \x01(\rR\x03pid\x12#\n" +
-	"\rfollows_skips\x18\f \x01(\bR\ffollowsSkipsB\r\n" +
+	"\rfollows_skips\x18\f \x01(\bR\ffollowsSkips\x12!\n" +
+	"\ffollows_cuts\x18\r \x01(\bR\vfollowsCutsB\r\n" +
 	"\v_session_ms\"\x99\x01\n" +
 	"\x0fGroupAssignment\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x128\n" +

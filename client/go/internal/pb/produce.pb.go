@@ -142,12 +142,14 @@ func (Need) EnumDescriptor() ([]byte, []int) {
 type KeyWriter int32
 
 const (
-	// The batch has no keys, its sender was given the partition, or a Kafka client agrees with `key_hash`.
+	// The batch has no keys, or its sender was given the partition.
 	KeyWriter_KEY_WRITER_UNSPECIFIED KeyWriter = 0
 	// A producer, by the topic's `key_hash`.
 	KeyWriter_KEY_WRITER_SDK KeyWriter = 1
 	// A Kafka client, which has put a key into another partition than `key_hash` does.
 	KeyWriter_KEY_WRITER_KAFKA KeyWriter = 2
+	// A Kafka client that agrees with `key_hash`.
+	KeyWriter_KEY_WRITER_KAFKA_ALIKE KeyWriter = 3
 )
 
 // Enum value maps for KeyWriter.
@@ -156,11 +158,13 @@ var (
 		0: "KEY_WRITER_UNSPECIFIED",
 		1: "KEY_WRITER_SDK",
 		2: "KEY_WRITER_KAFKA",
+		3: "KEY_WRITER_KAFKA_ALIKE",
 	}
 	KeyWriter_value = map[string]int32{
 		"KEY_WRITER_UNSPECIFIED": 0,
 		"KEY_WRITER_SDK":         1,
 		"KEY_WRITER_KAFKA":       2,
+		"KEY_WRITER_KAFKA_ALIKE": 3,
 	}
 )
 
@@ -270,7 +274,7 @@ type ProduceBatch struct {
 	// does not know the producer's current sequence number rejects this batch, so that it cannot overtake the
 	// earlier one.
 	Follows *int32 `protobuf:"varint,6,opt,name=follows,proto3,oneof" json:"follows,omitempty"`
-	// A topic accepts only the first of these two kinds that it gets, unless it has `split_keys=allow`.
+	// A topic accepts only the first of SDK and KAFKA that it gets, unless it has `split_keys=allow`.
 	KeyWriter KeyWriter `protobuf:"varint,7,opt,name=key_writer,json=keyWriter,proto3,enum=millpond.v1.KeyWriter" json:"key_writer,omitempty"`
 	// How many partitions the topic had when the batch's partition was chosen. If the topic has grown in order
 	// since, a batch that is not in the log gets TOPIC_GROWN. No attempt of it can then be written, so its
@@ -650,11 +654,12 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x10NEED_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fNEED_RESULTS\x10\x01\x12\x13\n" +
 	"\x0fNEED_FOLLOW_UPS\x10\x02\x12\x10\n" +
-	"\fNEED_CONTROL\x10\x03*Q\n" +
+	"\fNEED_CONTROL\x10\x03*m\n" +
 	"\tKeyWriter\x12\x1a\n" +
 	"\x16KEY_WRITER_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eKEY_WRITER_SDK\x10\x01\x12\x14\n" +
-	"\x10KEY_WRITER_KAFKA\x10\x022Z\n" +
+	"\x10KEY_WRITER_KAFKA\x10\x02\x12\x1a\n" +
+	"\x16KEY_WRITER_KAFKA_ALIKE\x10\x032Z\n" +
 	"\x0eProduceService\x12H\n" +
 	"\aProduce\x12\x1b.millpond.v1.ProduceRequest\x1a\x1c.millpond.v1.ProduceResponse(\x010\x012f\n" +
 	"\x0fProducerService\x12S\n" +

@@ -28,6 +28,7 @@ from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.feature_levels import GROUP_REPAIRS_LEVEL
+from millpond.wire.growths import ancestors
 from millpond.wire.names import check_consumer_group_name, is_reserved_name
 from millpond.wire.ranges import first_unskipped
 from millpond.wire.records.record import TopicPartition
@@ -120,11 +121,14 @@ class GroupOffset:
     """The record that the group cannot get past, if any."""
     skipped: tuple[int, ...] = ()
     """The offsets of the records that the group skips."""
+    waits_for: int | None = None
+    """The partition whose records from before the topic grew have to be read first, if any."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON. The last four fields appear only if set."""
+        """Return the object that the command line prints as JSON. The last five fields appear only if set."""
         optional = ("held_up", "is_estimate", "failure", "skipped")
-        return dict_of(self, without=tuple(it for it in optional if not getattr(self, it)))
+        unset = tuple(it for it in optional if not getattr(self, it))
+        return dict_of(self, without=unset if self.waits_for is not None else (*unset, "waits_for"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,6 +223,16 @@ class GroupAdmin:
         )
         failures = {(each.topic_id, each.partition): _failure_of(each) for each in found.failures}
         ids = {tuple(key): each for each, key in known.items()}
+        behind = {(it.topic, it.partition): it.committed or 0 for it in offsets if it.lag_records}
+
+        def waits_for(offset: GroupOffset, topic_id: bytes) -> int | None:
+            unread = (
+                partition
+                for partition, cut in ancestors(topics[topic_id].growths, offset.partition)
+                if behind.get((offset.topic, partition), cut) < cut
+            )
+            return min(unread, default=None) if offset.lag_records else None
+
         return GroupDescription(
             group=group,
             state=found.group.state,
@@ -236,7 +250,12 @@ class GroupAdmin:
                 for member in found.members
             ),
             offsets=tuple(
-                replace(it, failure=failures.get(each), skipped=tuple(sorted(skips.get(each, ()))))
+                replace(
+                    it,
+                    failure=failures.get(each),
+                    skipped=tuple(sorted(skips.get(each, ()))),
+                    waits_for=waits_for(it, each[0]),
+                )
                 for it in offsets
                 for each in [ids[it.topic, it.partition]]
             ),

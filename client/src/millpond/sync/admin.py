@@ -144,13 +144,14 @@ class Admin:
 
     Args:
         name: The name of an existing topic.
-        partitions: The new total number of partitions. None leaves it unchanged.
+        partitions: The new total number of partitions. A multiple of the current number keeps the order
+            of each key. None leaves it unchanged.
         config: The settings to change, by name. A value of None means no limit.
         unset: The names of the settings to reset to their defaults.
         min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
             leaves it unchanged.
-        reorder_keys: Add partitions or change `key_hash` even if the topic has keyed records. Many keys
-            then map to a different partition, so a key's new records may be read before its old ones.
+        reorder_keys: Add partitions or change `key_hash` even if the order of keyed records cannot be
+            kept. A key's new records may then be read before its old ones.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Returns:
@@ -160,7 +161,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
         InvalidConfig: A setting is invalid, or is a retention that compaction would ignore.
         InvalidRequest: `partitions` is lower than the current number, or higher for a compacted topic. Or
-            keys would move without `reorder_keys`, or while an ordered queue has unsettled messages.
+            the change needs `reorder_keys`, or an ordered queue has unsettled messages.
         TypeError: `unset` is a string instead of a list of names.
     """
     give_up_damaged = _as_blocking(asyncio_admin.Admin.give_up_damaged)

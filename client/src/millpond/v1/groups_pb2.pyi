@@ -94,7 +94,7 @@ class MemberResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., assignment: _Optional[_Union[GroupAssignment, _Mapping]] = ..., change: _Optional[_Union[AssignmentChange, _Mapping]] = ..., commit: _Optional[_Union[CommitOffsetsResult, _Mapping]] = ..., offsets: _Optional[_Union[GroupOffsets, _Mapping]] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms", "host", "pid", "follows_skips")
+    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms", "host", "pid", "follows_skips", "follows_cuts")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +107,7 @@ class JoinGroup(_message.Message):
     HOST_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_SKIPS_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_CUTS_FIELD_NUMBER: _ClassVar[int]
     group: str
     member_id: str
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -119,7 +120,8 @@ class JoinGroup(_message.Message):
     host: str
     pid: int
     follows_skips: bool
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., follows_skips: bool = ...) -> None: ...
+    follows_cuts: bool
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., follows_skips: bool = ..., follows_cuts: bool = ...) -> None: ...
 
 class GroupAssignment(_message.Message):
     __slots__ = ("epoch", "assigned", "revoked")

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from millpond.v1 import errors_pb2 as millpond_dot_v1_dot_errors__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/produce.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"~\n\x0eProduceRequest\x12\x1f\n\x04\x61\x63ks\x18\x01 \x01(\x0e\x32\x11.millpond.v1.Acks\x12*\n\x07\x62\x61tches\x18\x02 \x03(\x0b\x32\x19.millpond.v1.ProduceBatch\x12\x1f\n\x04need\x18\x03 \x01(\x0e\x32\x11.millpond.v1.Need\"\xd9\x01\n\x0cProduceBatch\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\r\n\x05\x62\x61tch\x18\x04 \x01(\x0c\x12\x18\n\x0b\x66irst_epoch\x18\x05 \x01(\x05H\x00\x88\x01\x01\x12\x14\n\x07\x66ollows\x18\x06 \x01(\x05H\x01\x88\x01\x01\x12*\n\nkey_writer\x18\x07 \x01(\x0e\x32\x16.millpond.v1.KeyWriter\x12\x11\n\tplaced_by\x18\x08 \x01(\rB\x0e\n\x0c_first_epochB\n\n\x08_follows\"T\n\x0fProduceResponse\x12\x14\n\x0cthrottled_ms\x18\x02 \x01(\x04\x12+\n\x07results\x18\x01 \x03(\x0b\x32\x1a.millpond.v1.ProduceResult\"\xbf\x01\n\rProduceResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0b\x62\x61se_offset\x18\x02 \x01(\x03\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.millpond.v1.ErrorDetail\x12\x18\n\x0b\x61ppend_time\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x16\n\tlog_start\x18\x05 \x01(\x03H\x01\x88\x01\x01\x12\x14\n\x0cleader_epoch\x18\x06 \x01(\x05\x42\x0e\n\x0c_append_timeB\x0c\n\n_log_start\"\x15\n\x13InitProducerRequest\"G\n\x14InitProducerResponse\x12\x17\n\x0bproducer_id\x18\x01 \x01(\x03\x42\x02\x30\x01\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\x05*J\n\x04\x41\x63ks\x12\x14\n\x10\x41\x43KS_UNSPECIFIED\x10\x00\x12\r\n\tACKS_NONE\x10\x01\x12\x0f\n\x0b\x41\x43KS_LEADER\x10\x02\x12\x0c\n\x08\x41\x43KS_ALL\x10\x03*U\n\x04Need\x12\x14\n\x10NEED_UNSPECIFIED\x10\x00\x12\x10\n\x0cNEED_RESULTS\x10\x01\x12\x13\n\x0fNEED_FOLLOW_UPS\x10\x02\x12\x10\n\x0cNEED_CONTROL\x10\x03*Q\n\tKeyWriter\x12\x1a\n\x16KEY_WRITER_UNSPECIFIED\x10\x00\x12\x12\n\x0eKEY_WRITER_SDK\x10\x01\x12\x14\n\x10KEY_WRITER_KAFKA\x10\x02\x32Z\n\x0eProduceService\x12H\n\x07Produce\x12\x1b.millpond.v1.ProduceRequest\x1a\x1c.millpond.v1.ProduceResponse(\x01\x30\x01\x32\x66\n\x0fProducerService\x12S\n\x0cInitProducer\x12 .millpond.v1.InitProducerRequest\x1a!.millpond.v1.InitProducerResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/produce.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"~\n\x0eProduceRequest\x12\x1f\n\x04\x61\x63ks\x18\x01 \x01(\x0e\x32\x11.millpond.v1.Acks\x12*\n\x07\x62\x61tches\x18\x02 \x03(\x0b\x32\x19.millpond.v1.ProduceBatch\x12\x1f\n\x04need\x18\x03 \x01(\x0e\x32\x11.millpond.v1.Need\"\xd9\x01\n\x0cProduceBatch\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\x11\n\tpartition\x18\x03 \x01(\r\x12\r\n\x05\x62\x61tch\x18\x04 \x01(\x0c\x12\x18\n\x0b\x66irst_epoch\x18\x05 \x01(\x05H\x00\x88\x01\x01\x12\x14\n\x07\x66ollows\x18\x06 \x01(\x05H\x01\x88\x01\x01\x12*\n\nkey_writer\x18\x07 \x01(\x0e\x32\x16.millpond.v1.KeyWriter\x12\x11\n\tplaced_by\x18\x08 \x01(\rB\x0e\n\x0c_first_epochB\n\n\x08_follows\"T\n\x0fProduceResponse\x12\x14\n\x0cthrottled_ms\x18\x02 \x01(\x04\x12+\n\x07results\x18\x01 \x03(\x0b\x32\x1a.millpond.v1.ProduceResult\"\xbf\x01\n\rProduceResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0b\x62\x61se_offset\x18\x02 \x01(\x03\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.millpond.v1.ErrorDetail\x12\x18\n\x0b\x61ppend_time\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x16\n\tlog_start\x18\x05 \x01(\x03H\x01\x88\x01\x01\x12\x14\n\x0cleader_epoch\x18\x06 \x01(\x05\x42\x0e\n\x0c_append_timeB\x0c\n\n_log_start\"\x15\n\x13InitProducerRequest\"G\n\x14InitProducerResponse\x12\x17\n\x0bproducer_id\x18\x01 \x01(\x03\x42\x02\x30\x01\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\x05*J\n\x04\x41\x63ks\x12\x14\n\x10\x41\x43KS_UNSPECIFIED\x10\x00\x12\r\n\tACKS_NONE\x10\x01\x12\x0f\n\x0b\x41\x43KS_LEADER\x10\x02\x12\x0c\n\x08\x41\x43KS_ALL\x10\x03*U\n\x04Need\x12\x14\n\x10NEED_UNSPECIFIED\x10\x00\x12\x10\n\x0cNEED_RESULTS\x10\x01\x12\x13\n\x0fNEED_FOLLOW_UPS\x10\x02\x12\x10\n\x0cNEED_CONTROL\x10\x03*m\n\tKeyWriter\x12\x1a\n\x16KEY_WRITER_UNSPECIFIED\x10\x00\x12\x12\n\x0eKEY_WRITER_SDK\x10\x01\x12\x14\n\x10KEY_WRITER_KAFKA\x10\x02\x12\x1a\n\x16KEY_WRITER_KAFKA_ALIKE\x10\x03\x32Z\n\x0eProduceService\x12H\n\x07Produce\x12\x1b.millpond.v1.ProduceRequest\x1a\x1c.millpond.v1.ProduceResponse(\x01\x30\x01\x32\x66\n\x0fProducerService\x12S\n\x0cInitProducer\x12 .millpond.v1.InitProducerRequest\x1a!.millpond.v1.InitProducerResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,7 +39,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NEED']._serialized_start=868
   _globals['_NEED']._serialized_end=953
   _globals['_KEYWRITER']._serialized_start=955
-  _globals['_KEYWRITER']._serialized_end=1036
+  _globals['_KEYWRITER']._serialized_end=1064
   _globals['_PRODUCEREQUEST']._serialized_start=68
   _globals['_PRODUCEREQUEST']._serialized_end=194
   _globals['_PRODUCEBATCH']._serialized_start=197
@@ -52,8 +52,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_INITPRODUCERREQUEST']._serialized_end=717
   _globals['_INITPRODUCERRESPONSE']._serialized_start=719
   _globals['_INITPRODUCERRESPONSE']._serialized_end=790
-  _globals['_PRODUCESERVICE']._serialized_start=1038
-  _globals['_PRODUCESERVICE']._serialized_end=1128
-  _globals['_PRODUCERSERVICE']._serialized_start=1130
-  _globals['_PRODUCERSERVICE']._serialized_end=1232
+  _globals['_PRODUCESERVICE']._serialized_start=1066
+  _globals['_PRODUCESERVICE']._serialized_end=1156
+  _globals['_PRODUCERSERVICE']._serialized_start=1158
+  _globals['_PRODUCERSERVICE']._serialized_end=1260
 # @@protoc_insertion_point(module_scope)

@@ -27,6 +27,7 @@ class KeyWriter(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KEY_WRITER_UNSPECIFIED: _ClassVar[KeyWriter]
     KEY_WRITER_SDK: _ClassVar[KeyWriter]
     KEY_WRITER_KAFKA: _ClassVar[KeyWriter]
+    KEY_WRITER_KAFKA_ALIKE: _ClassVar[KeyWriter]
 ACKS_UNSPECIFIED: Acks
 ACKS_NONE: Acks
 ACKS_LEADER: Acks
@@ -38,6 +39,7 @@ NEED_CONTROL: Need
 KEY_WRITER_UNSPECIFIED: KeyWriter
 KEY_WRITER_SDK: KeyWriter
 KEY_WRITER_KAFKA: KeyWriter
+KEY_WRITER_KAFKA_ALIKE: KeyWriter
 
 class ProduceRequest(_message.Message):
     __slots__ = ("acks", "batches", "need")

@@ -23,6 +23,7 @@ from millpond_broker.core.storage.leader_epochs import History
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
+from millpond_broker.queues.ancestor_wait import AncestorWait
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS, UNHURRIED_MS
 from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
@@ -127,6 +128,7 @@ async def broker():
         count=lambda _: 1,
         has_letters=lambda _: True,
         died=lambda *_: None,
+        ancestor_wait=lambda *_: AncestorWait((), None),
     )
     running = asyncio.create_task(made.dispatchers.run())
     await asyncio.sleep(0)

@@ -23,6 +23,8 @@ SDK: Final = "placed-by-sdk"
 """Places keys by the topic's `key_hash`."""
 KAFKA: Final = "placed-by-kafka"
 """Places keys in some other way."""
+KAFKA_ALIKE: Final = "kafka-alike"
+"""Is a Kafka client that agrees with `key_hash`. This is not recorded."""
 UNKNOWN: Final = "placed-by-unknown"
 """Has written before brokers kept track, and may have been of both kinds."""
 _KINDS: Final = frozenset({SDK, KAFKA, UNKNOWN})
@@ -75,7 +77,7 @@ def partition_counts(image: MetadataImage, topic: TopicImage) -> list[int]:
 def is_admitted(topic: TopicImage, writer: str) -> bool:
     """Whether the topic takes the keys of this kind of writer, with nothing to be recorded first."""
     is_exempt = len(topic.partitions) == 1 or topic.config.split_keys == "allow"
-    return is_exempt or writer in _writers_in(topic.config_set)
+    return is_exempt or writer == KAFKA_ALIKE or writer in _writers_in(topic.config_set)
 
 
 def may_have_hashed_keys(topic: TopicImage) -> bool:

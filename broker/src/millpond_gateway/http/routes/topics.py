@@ -31,8 +31,8 @@ class NewTopic(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class TopicChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """More partitions, other settings, and settings that return to their defaults. A topic with keyed records
-    gets more partitions only with `reorder_keys`, which gives up the order of each key.
+    """More partitions, other settings, and settings that return to their defaults. A multiple of the
+    partitions keeps the order of each key. `reorder_keys` allows a change that cannot keep it.
     """
 
     partitions: Partition | None = None

@@ -72,8 +72,10 @@ class Membership:
         assignor: str,
         session_s: float,
         progress: Callable[[], None],
+        follows_cuts: bool = False,
     ) -> None:
         self._connection = connection
+        self._follows_cuts = follows_cuts
         self._member = member
         self._assignor = assignor
         self._session_ms = round(session_s * 1000)
@@ -308,6 +310,7 @@ class Membership:
             host=host,
             pid=pid,
             follows_skips=join.to.follows_skips,
+            follows_cuts=self._follows_cuts,
         )
 
 

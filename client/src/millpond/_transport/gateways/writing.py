@@ -33,6 +33,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.partitioner import has_strays
 from millpond.wire.records.batch import MESSAGE_BATCHES_MAX
+from millpond.wire.records.header import Attributes, parse_header
 
 Acks = Literal["all", "leader", "none"]
 
@@ -182,6 +183,8 @@ class BatchWriter:
         )
         if (count := len(topic.partitions)) > 1 and has_strays(keys, topic.key_placer, partition, [count]):
             request.key_writer = pb.KEY_WRITER_KAFKA
+        elif parse_header(batch).attributes & Attributes.KEYS:
+            request.key_writer = pb.KEY_WRITER_KAFKA_ALIKE
         answer: asyncio.Future[Written] = self._loop.create_future()
         stream.waiting.append(_PendingWrite(topic.name, request, acks, answer))
         stream.writer.wake()

@@ -42,7 +42,7 @@ KEPT_SHOWN_MAX: Final = 20
     "--delete", is_flag=True, help="Also delete topics and queues that are not in FILE, including their data."
 )
 @click.option("--lower-retention", is_flag=True, help="Allow changes that delete data sooner.")
-@click.option("--reorder-keys", is_flag=True, help="Allow changes that move keys to other partitions.")
+@click.option("--reorder-keys", is_flag=True, help="Allow changes that cannot keep the order of keys.")
 @common_with_long_timeout
 def command(
     common: CommonOptions,

@@ -128,6 +128,11 @@ def describe(common: CommonOptions, group: str) -> None:
     for each in found.offsets:
         if each.held_up is not None:
             print(f"{each.topic}-{each.partition} is held up {_describe_blocking_transaction(each.held_up)}")
+        if each.waits_for is not None:
+            parent = f"{each.topic}-{each.waits_for}"
+            print(
+                f"{each.topic}-{each.partition} waits for the records of {parent} from before the topic grew"
+            )
         _print_failure_and_skips(group, each)
     if found.state == "paused":
         print(printable(here(f"to resume the group: millpond group resume {shlex.quote(group)}{{b}}")))

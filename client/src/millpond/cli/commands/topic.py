@@ -241,12 +241,12 @@ def delete(common: CommonOptions, name: str) -> None:
 @click.option(
     "--partitions",
     type=_NUMBER,
-    help="New number of partitions. It can only increase; new partitions are empty.",
+    help="New number of partitions. It can only increase, and a multiple keeps the order of each key.",
 )
 @click.option(
     "--reorder-keys",
     is_flag=True,
-    help="Add partitions or change key_hash despite keyed records, whose order may then change.",
+    help="Add partitions or change key_hash even if the order of keyed records cannot be kept.",
 )
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
 @click.option(

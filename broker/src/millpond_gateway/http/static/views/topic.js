@@ -45,12 +45,13 @@ function AddPartitions({ topic, close }) {
   const now = topic.partitions.length;
   const submit = ({ partitions, reorder }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions), reorder_keys: Boolean(reorder) } }).catch((error) => {
     if (!error.message.includes("--reorder-keys")) throw error;
-    throw new Error(`The topic ${error.status === 400 ? "has" : "may have"} keyed messages. To give up their order, select “Reorder keys”. Otherwise, create a new topic.`);
+    if (error.status !== 400) throw new Error("The topic is still being searched for keyed messages. Try again.");
+    throw new Error(`${error.message.split(". To give up")[0].replace("--partitions ", "")}. To give up that order, select “Reorder keys”.`);
   });
   return html`
     <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic now has ${plural(changed.partitions.length, "partition")}.`}>
-      <${Field} label="Total partitions" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="Currently ${count(now)}." />
-      <${Field} type="checkbox" name="reorder" label="Reorder keys" hint="Required if the topic has keyed messages. A key's new messages may then be read before its old ones." />
+      <${Field} label="Total partitions" name="partitions" type="number" min=${now + 1} initial=${2 * now} required hint="Currently ${count(now)}. A multiple keeps the order of each key." />
+      <${Field} type="checkbox" name="reorder" label="Reorder keys" hint="Add the partitions even if a key's new messages may then be read before its old ones." />
       <${Notice} tone="warn">Partitions cannot be removed.<//>
     <//>`;
 }
