@@ -188,6 +188,7 @@ def test_an_error_of_a_send_says_whether_the_record_may_be_in_the_log() -> None:
         "ProducerFenced",
         "QueueFull",
         "TooManyKeys",
+        "TopicGrown",
         "ClusterReadOnly",
         "MirrorFenced",
         "VersionConflict",
@@ -224,6 +225,7 @@ def test_metadata_are_refreshed_after_the_errors_where_this_can_help() -> None:
     asking = {cls.__name__ for cls in ERRORS.values() if cls.refresh_metadata}
     of_brokers = {"InvalidUpdateVersion", "IneligibleReplica", "NotController"}
     of_clients = {"UnknownTopic", "UnknownPartition", "NotLeader", "FencedEpoch", "BrokerNotReady"}
+    of_clients |= {"TopicGrown"}
     of_members = {"CoordinatorLoading"}
     assert asking == of_clients | of_members | of_brokers
     assert NotLeader(topic="orders", partition=0).leader is None
