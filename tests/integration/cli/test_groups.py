@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import millpond.errors
 import millpond.sync
 from tests.support.cli import Cli, health_of
 from tests.support.waiting import block_until
@@ -107,9 +108,10 @@ def test_a_running_group_is_repaired_and_each_change_leaves_one_event(cli: Cli, 
         assert "ValueError: no " in shown
         assert "\x1b" not in shown
         assert f"millpond group skip {' '.join(record)}" in shown
+        assert f"millpond consume {topic} --partition 0 --from 1 --max-records 1" in shown
         assert health_of(member) == (200, {"status": "ok", "troubles": []})
         for _ in range(2):
-            cli.run("group", "skip", *record)
+            assert cli.run("group", "skip", *record).stderr.count(b"unskip") == 0
         assert member.stdout.readline() == b"b\n"
         for _ in range(2):
             assert cli.json("group", "pause", topic) == [{"group": topic, "paused": True}]
@@ -136,6 +138,32 @@ def test_a_running_group_is_repaired_and_each_change_leaves_one_event(cli: Cli, 
         ("group_resumed", None),
     ]
     assert f"{topic}-0 offset 1" in cli.text("cluster", "events", "--partitions", "--topic", topic)
+
+
+def test_skip_and_unskip_point_out_a_record_that_is_probably_the_wrong_one(cli: Cli) -> None:
+    topic = cli.topic()
+    cli.run("produce", topic, stdin=b"1\nbad\n3\n")
+
+    def notes(action: str, offset: int) -> str:
+        record = ("--topic", topic, "--partition", "0", "--offset", str(offset))
+        return cli.run("group", action, topic, *record).stderr.decode()
+
+    with (
+        millpond.sync.connect(cli.bootstrap) as client,
+        pytest.raises(millpond.errors.DeserializationError),
+        client.consumer(topic, group=topic, value_deserializer=int) as consumer,
+    ):
+        list(consumer)
+    block_until(lambda: "failure" in cli.json("group", "describe", topic)[0]["offsets"][0])
+    where = f"{topic} --topic {topic} --partition 0"
+    ahead = notes("skip", 2)
+    assert f"{topic}-0 offset 1" in ahead
+    assert f"group unskip {where} --offset 2" in ahead
+    assert notes("unskip", 2) == ""
+    assert f"group describe {topic}" in notes("unskip", 2)
+    assert notes("skip", 1) == ""
+    assert f"group unskip {where} --offset 0" in notes("skip", 0)
+    assert f"group reset-offsets {where} --to 0" in notes("unskip", 0)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

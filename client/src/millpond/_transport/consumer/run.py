@@ -363,7 +363,7 @@ class Run:
             consumer._report_failure(cursor, offset, error)
         if not is_stuck:
             delay_s = self._delays[failures.count]
-            what = "%s-%d: the handler has failed for %d record(s) from offset %d; retrying in %g s"
+            what = "%s-%d: processing has failed for %d record(s) from offset %d; retrying in %g s"
             _log.warning(what, *key, records, offset, delay_s, exc_info=error)
         else:
             if failures.stuck_since is None:
@@ -394,4 +394,5 @@ def _stuck_message(group: str, key: TopicPartition, offset: int, error: Exceptio
     message = f"{key.topic}-{key.partition} waits at offset {offset}, and the other partitions continue"
     if isinstance(error, OffsetOutOfRange):
         return message  # the error has its own remedy
-    return f"{message}. Fix the cause, or run: {skip_command(group, key, offset)}"
+    skipping = skip_command(group, key, offset)
+    return f"{message}. Fix the cause or, only if the record itself is at fault, run: {skipping}"

@@ -19,7 +19,7 @@ from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.readers import measure
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, common_with, with_client
 from millpond.cli.values import TIMES, check_not_future, position
-from millpond.errors import InvalidRequest, MillpondError
+from millpond.errors import Forbidden, InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
     from millpond.admin.groups import GroupDescription, GroupListing, GroupOffset, HeldUp, _Reset
@@ -153,7 +153,10 @@ def _print_failure_and_skips(group: str, offset: GroupOffset) -> None:
         print(
             printable(f"{key.topic}-{key.partition} fails at offset {failure.offset} since {since}: {error}")
         )
-        print(printable(f"  to skip that record: {skip_command(group, key, failure.offset)}{here('{b}')}"))
+        where = f"{key.topic} --partition {key.partition} --from {failure.offset} --max-records 1"
+        print(printable(f"  to see the record: millpond consume {where}{here('{b}')}"))
+        skipping = f"{skip_command(group, key, failure.offset)}{here('{b}')}"
+        print(printable(f"  only if the record itself is at fault: {skipping}"))
     if offset.skipped:
         print(f"{key.topic}-{key.partition} skips offsets: {', '.join(map(str, offset.skipped))}")
 
@@ -181,11 +184,24 @@ def _print_change(common: CommonOptions, text: str, **fields: object) -> None:
         print(printable(text.format(**fields)))
 
 
+async def _offsets_for_notes(client: Client, group: str) -> dict[tuple[str, int], GroupOffset]:
+    """Return the group's offsets by topic and partition, or none without permission to see them."""
+    try:
+        found = await client.admin.describe_group(group, partial=True)
+    except Forbidden:
+        return {}
+    return {(each.topic, each.partition): each for each in found.offsets}
+
+
+def _is_passed(state: GroupOffset, offset: int) -> bool:
+    return state.committed is not None and offset < state.committed
+
+
 @command.command("skip")
 @click.argument("group")
 @_record_options
 @_common_with_wait
-def skip(common: CommonOptions, group: str, **record: Any) -> None:
+def skip(common: CommonOptions, group: str, *, topic: str, partition: int, offset: int) -> None:
     """Have GROUP leave out one record, now and after any reset.
 
     No other record is skipped, and the members keep running. `describe` lists the group's skips.
@@ -193,24 +209,58 @@ def skip(common: CommonOptions, group: str, **record: Any) -> None:
     Examples:
       millpond group skip billing --topic orders --partition 0 --offset 41
     """
-    with_client(common, lambda client: client.admin.skip_record(group, **record, **_waiting(common)))
+
+    async def work(client: Client) -> dict[tuple[str, int], GroupOffset]:
+        before = await _offsets_for_notes(client, group)
+        await client.admin.skip_record(group, topic, partition=partition, offset=offset, **_waiting(common))
+        return before
+
+    before = with_client(common, work)
     text = "group {group} skips {topic}-{partition} offset {offset}"
-    _print_change(common, text, group=group, **record, skipped=True)
+    _print_change(common, text, group=group, topic=topic, partition=partition, offset=offset, skipped=True)
+    state = before.get((topic, partition))
+    if state is None or offset in state.skipped or (state.failure and state.failure.offset == offset):
+        return
+    failing = [
+        f"{it.topic}-{it.partition} offset {it.failure.offset}" for it in before.values() if it.failure
+    ]
+    if failing:
+        say(f"millpond: the group fails at {', '.join(failing)}, not at this record")
+    if _is_passed(state, offset):
+        say("millpond: the group has already passed this record, so only a replay will leave it out")
+    if failing or _is_passed(state, offset):
+        record = f"{shlex.quote(group)} --topic {topic} --partition {partition} --offset {offset}"
+        say(printable(f"millpond: to undo the skip: millpond group unskip {record}{here('{b}')}"))
 
 
 @command.command("unskip")
 @click.argument("group")
 @_record_options
 @_common_with_wait
-def unskip(common: CommonOptions, group: str, **record: Any) -> None:
+def unskip(common: CommonOptions, group: str, *, topic: str, partition: int, offset: int) -> None:
     """Remove a skip from GROUP. If the group has passed the record, it gets it only after a reset.
 
     Examples:
       millpond group unskip billing --topic orders --partition 0 --offset 41
     """
-    with_client(common, lambda client: client.admin.unskip_record(group, **record, **_waiting(common)))
-    text = "group {group} no longer skips {topic}-{partition} offset {offset}"
-    _print_change(common, text, group=group, **record, skipped=False)
+
+    async def work(client: Client) -> dict[tuple[str, int], GroupOffset]:
+        before = await _offsets_for_notes(client, group)
+        await client.admin.unskip_record(group, topic, partition=partition, offset=offset, **_waiting(common))
+        return before
+
+    before = with_client(common, work)
+    text = "group {group} does not skip {topic}-{partition} offset {offset}"
+    _print_change(common, text, group=group, topic=topic, partition=partition, offset=offset, skipped=False)
+    if (state := before.get((topic, partition))) is None:
+        return
+    if offset not in state.skipped:
+        describing = f"millpond group describe {shlex.quote(group)}{here('{b}')}"
+        say(printable(f"millpond: there was no such skip; list the skips with: {describing}"))
+    elif _is_passed(state, offset):
+        where = f"{shlex.quote(group)} --topic {topic} --partition {partition} --to {offset}{here('{b}')}"
+        advice = f"to replay it and all later ones: millpond group reset-offsets {where}"
+        say(printable(f"millpond: the group may have passed this record; {advice}"))
 
 
 @command.command("pause")
