@@ -261,9 +261,11 @@ class Topics:
 
                 def plan(image: MetadataImage) -> AddPartitions | BeginGrowth:
                     command = self._check_open_file_limit(new_partitions(image, topic_id, partitions))
-                    if topic_id in in_order:
-                        return BeginGrowth(topic_id, command.first_partition, command.assignments)
-                    return command
+                    if topic_id not in in_order:
+                        return command
+                    if partitions % command.first_partition:
+                        raise BrokerNotReady(reason="another request has just added partitions")
+                    return BeginGrowth(topic_id, command.first_partition, command.assignments)
 
                 if isinstance(await self._place_partitions(plan), BeginGrowth):
                     await self._wait_for_growth(topic_id, partitions)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from millpond.wire.errors import InvalidRequest, UnknownTopic
+from millpond.wire.errors import UnknownTopic
 from millpond.wire.growths import Growth
 from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.metadata.commands import AddPartitions, BeginGrowth, EndGrowth
@@ -45,8 +45,6 @@ def begin_growth(image: MetadataImage, index: int, command: BeginGrowth) -> tupl
         image, index, AddPartitions(command.topic_id, command.first_partition, command.assignments)
     )
     topic = image.topics[command.topic_id]
-    if len(command.assignments) % len(topic.partitions):
-        raise InvalidRequest(reason="a topic keeps its order only if it grows to a multiple")
     if topic.growing is not None:
         return image, Applied()
     return with_topics(image, [replace(topic, growing=Growing(index, command.assignments))]), Applied()
