@@ -30,7 +30,10 @@ _LIKELY: Final = (
     (_plan("balancing"), {"method AdminService/Balance", "command SetBalancing"}),
     (_plan("trimming"), {"method AdminService/TrimTopic", "command RecordTrim"}),
     (_plan("deletion"), {"method AdminService/DeleteTopic", "command DeleteTopic"}),
-    (_plan("growth"), {"command AddPartitions", "topic setting has_grown"}),
+    (
+        _plan("growth"),
+        {"command AddPartitions", "command BeginGrowth", "command EndGrowth", "topic setting has_grown"},
+    ),
     (
         _plan("compaction", knobs={"erases within": 2000}),
         {"method AdminService/CompactTopic", "topic setting compaction_lag_ms_max"},
