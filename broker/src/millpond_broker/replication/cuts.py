@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, InvalidRecord, TopicGrown
 from millpond.wire.growths import is_outdated
@@ -15,7 +16,8 @@ from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.append_coalescer import AppendCoalescer
 from millpond_broker.replication.partition import Partition, WaitingCaller
-from millpond_broker.schemas.record_checks import POSITIONS_CHARACTERS_MAX
+
+POSITIONS_CHARACTERS_MAX: Final = 500
 
 
 def has_cuts(topic: TopicImage) -> bool:

@@ -1029,12 +1029,12 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\agrowths\x18\b \x03(\v2\x18.millpond.v1.TopicGrowthR\agrowths\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"E\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"A\n" +
 	"\vTopicGrowth\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
-	"partitions\x12\x16\n" +
-	"\x04cuts\x18\x02 \x03(\x03B\x020\x01R\x04cuts\"\x9d\x02\n" +
+	"partitions\x12\x12\n" +
+	"\x04cuts\x18\x02 \x03(\x03R\x04cuts\"\x9d\x02\n" +
 	"\tPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\rR\x06leader\x12!\n" +

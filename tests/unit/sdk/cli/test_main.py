@@ -80,6 +80,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "group describe",
         "group reset-offsets",
         "group delete",
+        *(f"group {name}" for name in "run skip unskip pause resume".split()),
         *(
             f"queue {name}"
             for name in (
