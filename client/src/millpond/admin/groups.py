@@ -371,6 +371,9 @@ class GroupAdmin:
             wanted = {
                 (views[key.topic].topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
                 for key, offset in offsets.items()
+                # Members have read on since their commits, and would repeat those records.
+                if not (shift == 0 and key in committed and found.members)
+                or committed[key].next_offset < answers[key].log_start
             }
             request = calls.reset_request(group, wanted)
             if found.members or self._connection.view.feature_level >= GROUP_REPAIRS_LEVEL:
