@@ -1,7 +1,7 @@
 """`consumer.run`, and the repairs of a running group, on the simulated cluster (rules G12 to G16)."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
 
 import pytest
@@ -360,5 +360,186 @@ def test_a_run_needs_a_group_that_commits_automatically(options):
         async with client.consumer("trips", **options) as consumer:
             with pytest.raises(InvalidConfig):
                 await consumer.run(Sink())
+
+    alone(story)
+
+
+@pytest.mark.parametrize("batch", [None, 100])
+@pytest.mark.parametrize("cause", ["a cancelled future", "a task group", "a commit"])
+def test_a_call_that_raises_is_repeated(batch, cause):
+    sink, causes = Sink(), [cause]
+
+    async def fail():
+        raise OSError
+
+    async def story(_world, client):
+        async def store(given):
+            match causes and causes.pop():
+                case "a cancelled future":
+                    (shared := asyncio.get_running_loop().create_future()).cancel()
+                    await shared
+                case "a task group":
+                    async with asyncio.TaskGroup() as tasks:
+                        tasks.create_task(fail())
+                case "a commit":
+                    await consumer.commit()
+                    await fail()
+            await sink(given)
+
+        await fill(client, partitions=1)
+        async with client.consumer("trips", group="g", stop="end") as consumer:
+            await consumer.run(store, batch=batch)
+
+    alone(story)
+    assert sink.stored[0] == [*range(RECORDS)]
+
+
+@pytest.mark.parametrize("batch", [None, 100])
+@pytest.mark.parametrize("error", [asyncio.CancelledError, OSError])
+def test_a_cancelled_run_ends_and_skips_nothing_whatever_its_handler_raises(batch, error):
+    async def store(_given):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(2)
+        raise error
+
+    async def story(_world, client):
+        await fill(client, partitions=1)
+        async with client.consumer("trips", group="g") as consumer:
+            task = asyncio.create_task(
+                consumer.run(store, batch=batch, retries=0, on_error=lambda *_: "skip")
+            )
+            await asyncio.sleep(1)
+            task.cancel()
+            await until(task.cancelled, seconds=1)
+        assert [(each.committed, each.failure) for each in await offsets(client)] == [(0, None)]
+
+    alone(story)
+
+
+@pytest.mark.parametrize("batch", [None, 100])
+@pytest.mark.parametrize("closer", ["the program", "an error", "the handler"])
+def test_close_commits_the_call_in_progress_unless_that_closes(batch, closer):
+    sink = Sink()
+
+    async def story(_world, client):
+        async def store(given):
+            await (consumer.close() if closer == "the handler" else asyncio.sleep(2))
+            await sink(given)
+
+        await fill(client, partitions=1)
+        with suppress(KeyError):
+            async with client.consumer("trips", group="g") as consumer:
+                task = asyncio.create_task(consumer.run(store, batch=batch))
+                await asyncio.sleep(1)
+                if closer == "an error":
+                    raise KeyError
+        assert task.done()
+        (found,) = await offsets(client)
+        assert (sink.count(), found.failure) == (batch or 1, None)
+        assert found.committed == (0 if closer == "the handler" else sink.count())
+
+    alone(story)
+
+
+def test_a_run_with_a_stop_raises_although_a_new_partition_waits_for_the_stuck_one():
+    sink = Sink([(0, 5)])
+
+    async def story(_world, client):
+        await fill(client, partitions=1)
+        await client.admin.alter_topic("trips", partitions=2)
+        async with client.producer() as producer:
+            await producer.send("trips", b"", partition=1)
+        async with client.consumer("trips", group="g", stop="end", trouble_timeout=10) as consumer:
+            with pytest.raises(ValueError, match="currency"):
+                await asyncio.wait_for(consumer.run(sink), 60)
+
+    alone(story)
+    assert sink.count() == 5
+
+
+@pytest.mark.parametrize("how", ["erase", "trim"])
+def test_a_failure_ends_once_its_record_is_deleted(how):
+    last = RECORDS - 1
+
+    async def story(_world, client):
+        await fill(client)
+        async with running(client, Sink([(number, last) for number in range(3)])):
+            await asyncio.sleep(3)
+            assert all(each.failure for each in await offsets(client))
+        if how == "erase":
+            await client.admin.erase("trips", keys=[b"%d" % last])
+        else:
+            await client.admin.trim_topic("trips", before="end")
+        # The partitions are fetched during the callback, and then passed in one step.
+        async with running(client, Sink(), {"on_assign": lambda _: asyncio.sleep(1)}):
+            await asyncio.sleep(3)
+            assert [(each.committed, each.failure) for each in await offsets(client)] == [(RECORDS, None)] * 3
+
+    alone(story)
+
+
+@pytest.mark.parametrize("batch", [None, 100])
+def test_an_error_about_a_deleted_topic_is_no_failure_in_its_successor(batch):
+    async def story(_world, client):
+        calls, may_fail = [], asyncio.Event()
+
+        async def store(given):
+            calls.append(given)
+            await may_fail.wait()
+            raise ValueError(given)
+
+        await fill(client, partitions=1)
+        async with running(client, store, batch=batch, retries=0):
+            await until(lambda: calls)
+            await client.admin.delete_topic("trips")
+            await client.admin.create_topic("trips", partitions=1)
+            await asyncio.sleep(3)
+            may_fail.set()
+            await asyncio.sleep(3)
+            assert await failure(client, 0) is None
+
+    alone(story)
+
+
+def test_a_shift_by_zero_passes_deleted_records_and_repeats_none():
+    sink = Sink()
+
+    async def store(record):
+        await asyncio.sleep(0.03)
+        await sink(record)
+
+    async def story(_world, client):
+        await fill(client, partitions=2)
+        async with running(client, store, {"on_gap": "raise"}):
+            await client.admin.pause_group("g")
+            await client.admin.trim_topic("trips", before=100, partition=1)
+            await client.admin.resume_group("g")
+            sink.stored[1].clear()
+            for _ in range(2):  # the second finds nothing to do
+                await asyncio.sleep(2.5)
+                await client.admin.reset_offsets("g", "trips", shift=0)
+            await asyncio.sleep(30)
+
+    alone(story)
+    assert (sink.stored[0], sink.stored[1]) == ([*range(RECORDS)], [*range(100, RECORDS)])
+
+
+def test_a_record_with_a_priority_is_retried_and_skipped():
+    stored = []
+
+    async def store(record):
+        stored.append(1 // int(record.value))
+
+    async def story(_world, client):
+        await client.admin.create_topic("trips", partitions=1)
+        async with client.producer() as producer:
+            for value in b"0", b"1":
+                await producer.send("trips", value, priority="high")
+        async with running(client, store):
+            await asyncio.sleep(10)
+            (stuck,) = [each for each in await offsets(client) if each.failure]
+            assert not stored
+            await client.admin.skip_record("g", stuck.topic, partition=0, offset=0)
+            await until(lambda: stored == [1], seconds=2)
 
     alone(story)

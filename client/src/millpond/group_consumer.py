@@ -247,6 +247,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Whether the latest request came from a loop, and has got a record or a batch."""
         self._is_run_stopping: Callable[[], bool] | None = None
         """During `run`: returns whether it is to end."""
+        self._end_run: Callable[[float | None], Awaitable[None]] | None = None
+        """During `run`: ends it before the consumer closes, given the timeout of `close`."""
         self._read_at = self._now()
         """When the program's latest request for records returned."""
         self._earlier_members: dict[GroupConsumer[Any, Any], float] = {}
@@ -312,7 +314,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
         Closing commits only with `commit="auto"`. A record counts as processed once you ask for the next one,
         so call `commit` first if you have finished the records returned last. A second call only waits for
-        the first to finish.
+        the first to finish. During `run`, closing first waits up to 25 seconds for the handler's call.
 
         Args:
             timeout: Maximum seconds to wait. None means about seven seconds.
@@ -322,8 +324,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         timeout = in_seconds(timeout)
         began = self._now()
         try:
+            if self._end_run is not None and not self._closed:
+                await self._end_run(timeout)
             if not (self._closed or self._releaser.is_closing):
-                await self._releaser.close(timeout, is_fenced=self._is_fenced())
+                await self._releaser.close(self._seconds_left(timeout, began), is_fenced=self._is_fenced())
         finally:
             self._binding.closed()
             await super().close(self._seconds_left(timeout, began))
@@ -331,7 +335,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if isinstance(error, Exception) and not self._closed:
+        if isinstance(error, Exception) and not self._closed and self._end_run is None:
             self._name_records_in(error)
         await self.close()
 
@@ -632,7 +636,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Name a record in its error, and report both to the group."""
         key = TopicPartition(record.topic, record.partition)
         error.add_note(record_note(self._group, key, record.offset))
-        if (cursor := self._fetcher.cursors.get(key)) is not None:
+        if (cursor := self._fetcher.cursors.get(key)) is not None and not self._assignment.has_gone(key):
             self._report_failure(cursor, record.offset, error)
 
     def _name_records_in(self, error: Exception) -> None:

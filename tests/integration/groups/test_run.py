@@ -64,6 +64,33 @@ async def test_asyncio_runs_a_plain_handler_in_one_other_thread_and_awaits_it_wh
     assert len(set(threads) - {threading.get_ident()}) == 1
 
 
+def test_close_in_another_thread_commits_the_call_in_progress(sync_client, trips):
+    stored = []
+
+    def store(record):
+        if record.offset == 9:
+            closing.start()
+            block_until(consumer._inner._is_run_stopping)
+        stored.append(record.offset)
+
+    consumer = sync_client.consumer(trips, group=trips)
+    closing = threading.Thread(target=consumer.close)
+    consumer.run(store)
+    closing.join(WAIT_SECONDS)
+    assert committed(sync_client, trips) == len(stored) == 10
+
+
+def test_a_handler_that_closes_its_consumer_does_not_wait_for_itself(sync_client, trips):
+    def store(_record):
+        consumer.close()
+        assert not consumer._inner._is_run_stopping()
+        calls.append(1)
+
+    calls, consumer = [], sync_client.consumer(trips, group=trips)
+    consumer.run(store)
+    assert (calls, committed(sync_client, trips)) == ([1], 0)
+
+
 PROGRAM = """
 import asyncio, os, signal, sys, time, millpond, millpond.sync
 how, topic, last = sys.argv[1], sys.argv[2], int(sys.argv[3])

@@ -169,6 +169,13 @@ class Assignment:
         """Whether the program is still processing records of partitions lost when the member was dropped."""
         return any(self._is_in_hand(dropped.cursor) for dropped in self._dropped.values())
 
+    def has_gone(self, key: TopicPartition) -> bool:
+        """Whether a partition was taken away while its records are in hand. A topic that was created again
+        may have its name by now.
+        """
+        current = self._fetcher.cursors.get(key)
+        return any(it.key == key and it is not current and self._is_in_hand(it) for it in self._touched)
+
     def take_dropped(self, partition: Partition) -> Position | None:
         """Return, only once, the position up to which a dropped partition was processed. None for others."""
         dropped = self._dropped.pop(partition, None)
@@ -245,14 +252,15 @@ class Assignment:
     def put_back(self, finished_to: tuple[TopicPartition, int] | None = None) -> None:
         """Rewind to the records that the program will not finish processing, to deliver them again.
 
-        `finished_to`: it has finished those of this partition before this offset.
+        `finished_to`: it has finished those of this partition before this offset, and no others, even if it
+        has committed them.
         """
         if self._in_hand is InHand.NOTHING:
             return
         self.finish_others()
         for cursor in self._touched:
             if finished_to is not None and cursor.key == finished_to[0] and self._is_in_hand(cursor):
-                self._finish(cursor, finished_to[1])
+                self._finish(cursor, finished_to[1], may_go_back=True)
         for partition, cursor in self.reading.items():
             if self._is_in_hand(cursor):
                 self._rewind(partition, self._finished[partition])
@@ -300,6 +308,10 @@ class Assignment:
         """Mark all delivered records as processed, including those that the program is still working on."""
         for cursor in self._touched:
             self._finish(cursor, self._record_reader.handed_out_to(cursor))
+        while self._record_reader.past_deleted:
+            cursor = self._record_reader.past_deleted.popitem()[0]
+            if self._fetcher.cursors.get(cursor.key) is cursor:
+                self._finish(cursor, self._record_reader.handed_out_to(cursor))
 
     def finish_others(self) -> None:
         """Mark delivered records as processed, except those that the program is still working on."""
@@ -315,16 +327,22 @@ class Assignment:
             if current is not None and offset_in_hand is not None:
                 self._finish(current, offset_in_hand)
 
-    def _finish(self, cursor: Cursor, next_offset: int) -> None:
+    def _finish(self, cursor: Cursor, next_offset: int, *, may_go_back: bool = False) -> None:
         """Mark the records of a cursor below `next_offset` as finished, also if its partition was dropped."""
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
-            if next_offset > self._finished[partition]:
+            if next_offset > self._finished[partition] or (
+                may_go_back and next_offset < self._finished[partition]
+            ):
                 self._finished[partition] = self._uncommitted[partition] = next_offset
             return
         dropped = self._dropped.get(partition)
-        if dropped is not None and dropped.cursor is cursor:
-            self._dropped[partition] = _Dropped(cursor, max(dropped.finished, next_offset))
+        if (
+            dropped is not None
+            and dropped.cursor is cursor
+            and (may_go_back or next_offset > dropped.finished)
+        ):
+            self._dropped[partition] = _Dropped(cursor, next_offset)
 
     # --- commits -----------------------------------------------------------------------------------------
 

@@ -37,6 +37,7 @@ from millpond._core.consumer.record_batch import (
 from millpond._serde.serdes import is_stateless
 from millpond.wire.errors import DeserializationError, MillpondError
 from millpond.wire.records.batch import declared_body_bytes
+from millpond.wire.records.header import Attributes
 from millpond.wire.records.record import BadRecord, Record
 
 K = TypeVar("K")
@@ -116,6 +117,10 @@ class RecordReader(Generic[K, V]):
         """The decoded parts after the current batch. Those from before a seek are dropped when reached."""
         self.loaded_cursors: list[Cursor] = []
         """The cursors of the batches that `load_ready` has appended to `records`."""
+        self.past_deleted: dict[Cursor, None] = {}
+        """In a group: the cursors that have passed deleted records, until `assignment` has finished those.
+        The group may have failed on one, and that lasts until a commit passes it (rule G15).
+        """
         self._error_cursor: Cursor | None = None
         """The cursor of the last raised error. None if the error does not belong to a partition."""
         self._position_before_error = 0
@@ -323,7 +328,13 @@ class RecordReader(Generic[K, V]):
             self._current = part
         else:
             cursor.next_offset = part.next_offset
+            if not source.batch.header.attributes & Attributes.CONTROL:
+                self._note_deleted(cursor)
         return content
+
+    def _note_deleted(self, cursor: Cursor) -> None:
+        if self._fetcher.group is not None:
+            self.past_deleted[cursor] = None
 
     def _reach(self, source: FetchedBatch, batch: Records) -> None:
         """Report a batch to `on_batch`, unless it is a piece of the one that was reported last."""
@@ -390,6 +401,7 @@ class RecordReader(Generic[K, V]):
             if item.leader_epoch is not None:
                 item.cursor.read_epoch = item.leader_epoch
             if item.skipped:
+                self._note_deleted(item.cursor)
                 self._on_gap(item)
             return True
         assert isinstance(item, FetchedDivergence), "there are four kinds of items"

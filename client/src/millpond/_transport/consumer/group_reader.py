@@ -27,6 +27,7 @@ class GroupReader(Protocol):
     _binding: Binding
     _closed: bool
     _connection: Connection
+    _end_run: Callable[[float | None], Awaitable[None]] | None
     _fetcher: Fetcher
     _group: str
     _is_run_stopping: Callable[[], bool] | None

@@ -22,6 +22,8 @@ from millpond._core.backoff import Backoff
 from millpond._core.consumer.assignment import InHand
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.remedies import skip_command
+from millpond._core.scopes import Scope
+from millpond._platform.background import Tasks
 from millpond._runner.job import check_handler, finished, is_asynchronous, needs_awaiting
 from millpond._runner.termination import on_sigterm
 from millpond._runner.waiting import Wait, blocking, on_loop, run_here
@@ -44,7 +46,7 @@ STUCK_RETRY: Final = Backoff(first_s=1.0, factor=2.0, max_s=10.0)
 COMMIT_SECONDS: Final = 5.0
 """The timeout of the last commit after a signal."""
 GRACE_SECONDS: Final = 25.0
-"""How long a cancelled run waits for a plain handler's call in progress."""
+"""How long `close` waits for the call in progress, and a cancelled run for that of a plain handler."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -89,6 +91,12 @@ class Run:
         self._failures: dict[TopicPartition, _Failures] = {}
         """The latest of each partition. They no longer apply once its position has moved."""
         self._is_stopping = False
+        self._is_closing = False
+        self._is_cancelled: Callable[[], bool] = lambda: False
+        """Whether the program has cancelled the run of an `async` handler, which interrupts its call."""
+        self._scope = Scope()
+        """Contains the handler, and is open for as long as `close` has to wait for the run."""
+        self._has_ended = asyncio.Event()
         self._error: Exception | None = None
         """With `stop`: the error of a record that has outlasted the run."""
 
@@ -97,7 +105,7 @@ class Run:
         loop = asyncio.get_running_loop()
         with on_sigterm(self.stop, loop):
             if is_asynchronous(self._handler):
-                await self._run()
+                await self._in_own_task()
                 return
             self._consumer._record_reader.share_with_thread()
             running = self._start_thread(loop)
@@ -106,7 +114,38 @@ class Run:
             except asyncio.CancelledError:
                 self.stop()
                 await asyncio.wait([running], timeout=grace_s)
+                self._scope.is_open = False
                 raise
+
+    async def _in_own_task(self) -> None:
+        """Keep the handler out of the caller's task, whose cancellation then tells that of the run from one
+        of anything that the handler awaits.
+        """
+        caller = asyncio.current_task()
+        assert caller is not None, "it runs as one"
+        cancelling = caller.cancelling()
+        self._is_cancelled = lambda: caller.cancelling() > cancelling
+
+        async def run() -> BaseException | None:
+            try:
+                await self._run()
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # the caller raises it
+                return error
+            return None
+
+        running = Tasks("consumer").start(run(), "run")
+        try:
+            error = await asyncio.shield(running)
+        except asyncio.CancelledError:
+            self.stop()
+            if not running.cancelling():  # `asyncio.run` cancels all tasks at its end
+                running.cancel()
+            await running
+            raise
+        if error is not None:
+            raise error
 
     def _start_thread(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         """Run in a new thread. The loop's own executor has too few for runs that never end."""
@@ -141,6 +180,15 @@ class Run:
         with suppress(RuntimeError):  # the loop is closed
             self._consumer._connection.loop.call_soon_threadsafe(self._consumer._ready.set)
 
+    async def _end_for_close(self, timeout: float | None) -> None:
+        """Let the call in progress finish, so that `close` commits it. Uses up to half of the timeout."""
+        if self._scope.is_open and not self._scope.has_caller:
+            self._is_closing = True
+            self.stop()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GRACE_SECONDS if timeout is None else timeout / 2):
+                    await self._has_ended.wait()
+
     def health_problems(self) -> list[str]:
         """Describe what blocks the whole run, which a failing record does not. Any thread may call this."""
         consumer = self._consumer
@@ -155,12 +203,14 @@ class Run:
         handle = self._handle_records if self._batch is None else self._handle_batch
         await self._wait(self._begin)
         try:
+            self._scope.enter()
             with suppress(ClientClosed):  # which also ends a wait for records after `stop`
                 while not self._is_stopping and await self._step(handle):
                     pass
             if not self._consumer._closed:
                 await self._wait(self._commit)
         finally:
+            self._scope.is_open = False
             with suppress(ClientClosed):
                 await self._wait(self._end)
         if self._error is not None:
@@ -190,8 +240,8 @@ class Run:
                 result = await handler(record) if is_awaited else handler(record)  # type: ignore[misc] # it is `async`
                 if result is not None and needs_awaiting(result):
                     await self._wait(partial(finished, result))
-            except Exception as error:  # the program's own, which holds up only this partition
-                await self._on_failure([record], error)
+            except (Exception, asyncio.CancelledError) as error:  # holds up only this partition
+                await self._on_failure([record], self._as_failure(error))
                 break
         return True
 
@@ -223,9 +273,19 @@ class Run:
         """Call the handler with a batch, and return its error."""
         try:
             await self._result_of(self._handler(records.copy()))
-        except Exception as error:  # the program's own, which holds up only this partition
-            return error
+        except (Exception, asyncio.CancelledError) as error:  # holds up only this partition
+            return self._as_failure(error)
         return None
+
+    def _as_failure(self, error: Exception | asyncio.CancelledError) -> Exception:
+        """Return the program's error as that of its record. Raises if the run itself was cancelled."""
+        if self._is_cancelled():
+            raise asyncio.CancelledError from error
+        if isinstance(error, Exception):
+            return error
+        failure = RuntimeError("the handler has awaited something that was cancelled")
+        failure.__cause__ = error
+        return failure
 
     async def _result_of(self, result: object) -> object:
         return await self._wait(partial(finished, result)) if needs_awaiting(result) else result
@@ -274,7 +334,8 @@ class Run:
             return False
         try:
             verdict = await self._result_of(self._on_error(record, error))
-        except Exception as failure:  # the program's own, which holds up only this partition
+        except (Exception, asyncio.CancelledError) as raised:  # holds up only this partition
+            failure = self._as_failure(raised)
             _log.warning("on_error has failed, so the record is not skipped", exc_info=failure)
             return False
         is_skip = isinstance(verdict, str) and verdict == "skip"
@@ -301,10 +362,12 @@ class Run:
         consumer._begin_loop()
         consumer._reading_task.forget()
         consumer._is_run_stopping = lambda: self._is_stopping
+        consumer._end_run = self._end_for_close
 
     async def _end(self) -> None:
         consumer = self._consumer
-        consumer._is_run_stopping = None
+        consumer._is_run_stopping = consumer._end_run = None
+        self._has_ended.set()
         if not consumer._closed:
             consumer._put_back()  # if an interrupt or a cancellation has ended the handler
 
@@ -312,8 +375,9 @@ class Run:
         """Commit what has succeeded. The next member reads again what cannot be committed."""
         self._consumer._assignment.asked()
         self._consumer._apply_member_events()
-        with suppress(CommitFenced, ClientClosed):
-            await self._consumer.commit(timeout=COMMIT_SECONDS if self._is_stopping else None)
+        if not self._is_closing:
+            with suppress(CommitFenced, ClientClosed):
+                await self._consumer.commit(timeout=COMMIT_SECONDS if self._is_stopping else None)
 
     async def _load_records(self) -> bool:
         consumer = self._consumer
@@ -354,9 +418,10 @@ class Run:
         """Commit the records before an offset, and leave its partition alone until the next try is due."""
         consumer = self._consumer
         consumer._check()
+        is_gone = consumer._assignment.has_gone(key)
         consumer._put_back((key, offset))
         consumer._assignment.commit_finished(consumer._log_commit_error, may_wait=False)
-        if (cursor := consumer._fetcher.cursors.get(key)) is None:
+        if (cursor := consumer._fetcher.cursors.get(key)) is None or is_gone:
             return  # its next reader tries again
         failures = self._failures[key] = self._failures_at(key, offset) or _Failures(cursor, offset)
         if records == 1:
@@ -376,7 +441,7 @@ class Run:
         cursor.retry_at = consumer._now() + delay_s
 
     def _stop_if_overdue(self, failures: _Failures, error: Exception) -> None:
-        """End a run with `stop` once only stuck partitions are left, and this one has been for too long."""
+        """End a run with `stop` once all partitions that are left wait, and this one has for too long."""
         consumer = self._consumer
         assert failures.stuck_since is not None, "it is stuck"
         if not self._has_stop or consumer._now() - failures.stuck_since < consumer._trouble_timeout:
@@ -384,7 +449,8 @@ class Run:
         for key, cursor in consumer._fetcher.cursors.items():
             position = consumer._record_reader.position(cursor)
             its_failures = self._failures_at(key, position)
-            if position < (cursor.stop_at or 0) and not (its_failures and its_failures.stuck_since):
+            is_waiting = cursor.is_held or (its_failures and its_failures.stuck_since)
+            if position < (cursor.stop_at or 0) and not is_waiting:
                 return
         error.add_note(_stuck_message(consumer._group, failures.cursor.key, failures.offset, error))
         self._error, self._is_stopping = error, True
