@@ -24,6 +24,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--hidden", action="store_true", help="hide the private names of asyncio from the SDK"
     )
     parser.add_argument("--sends", action="store_true", help="bodies enqueue jobs, some with a random ID")
+    parser.add_argument("--free-threads", action="store_true", help="threads switch anywhere, so runs differ")
     parser.add_argument("--commit", help="test the SDK of this release, with the calls that it has")
 
 
@@ -41,6 +42,8 @@ def main(options: argparse.Namespace) -> int:
             extract_source(options.commit, Path(directory))
             sys.path.insert(0, os.fspath(Path(directory, SOURCES[0])))  # for the new processes
         reports = run_seeds(
-            partial(report_of, hides_private=options.hidden, **kinds), options, spawns=is_release
+            partial(report_of, hides_private=options.hidden, has_free_threads=options.free_threads, **kinds),
+            options,
+            spawns=is_release,
         )
     return conclude(reports, options)

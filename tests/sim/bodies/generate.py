@@ -111,6 +111,8 @@ class Body(NamedTuple):
     """The nodes before which the body enqueues a job without an ID, each with the method that does."""
     varying: frozenset[str] = frozenset()
     """Those sends whose argument differs in each pass. Each goes to a task of its own."""
+    has_free_threads: bool = False
+    """Whether the operating system orders its threads, and not the seed."""
 
 
 class _Generator:

@@ -7,9 +7,8 @@ real one gets arguments that follow from earlier outcomes.
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, nullcontext
-from contextvars import copy_context
+from functools import partial
 
 from millpond.tasks import JobFailed
 from tests.sim.bodies.deploys import RENAMED
@@ -68,6 +67,7 @@ class Interpreter:
 
     async def run(self, nodes, view):
         for node in nodes:
+            self.outside.threads.switch()
             self.emit(f"before {node.name}")
             await self._changes_before(node, view)
             await self._send_before(node, view)
@@ -394,8 +394,7 @@ class Interpreter:
         self.see(view, node.name, ends)
 
     async def threads(self, node, view):
-        with ThreadPoolExecutor(len(node.parts)) as pool:
-            futures = [pool.submit(copy_context().run, at_once, it) for it in self._branches(node, view)]
+        futures = self.outside.threads.run([partial(at_once, it) for it in self._branches(node, view)])
         self._join(node, view, [future.exception() or future.result() for future in futures])
 
 

@@ -15,6 +15,7 @@ from tests.sim.bodies.hidden import private_names_hidden
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import SENT_ONCE, Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
+from tests.sim.bodies.threads import seeded_threads
 from tests.sim.bodies.world import World
 from tests.sim.runner import Report
 
@@ -28,11 +29,12 @@ REFUSED = re.compile(r"so its step '[^']*?(\w+ \d+)[^']*' did not run")
 
 @contextmanager
 def _surroundings(body, seed):
+    order = None if body.has_free_threads else Random(f"threads {seed}")
     logging.disable(logging.CRITICAL)
     try:
-        with closing(VirtualLoop()) as loop:
+        with closing(VirtualLoop()) as loop, seeded_threads(order) as threads:
             loop.set_exception_handler(lambda *_: None)  # bodies leave branches behind
-            yield Outside(body, loop, Random(seed), Emitted(seed, emits=body.emits))
+            yield Outside(body, loop, Random(seed), Emitted(seed, emits=body.emits), threads)
     finally:
         logging.disable(logging.NOTSET)
 
@@ -124,8 +126,11 @@ def _judge_output(world, info, expected, counts):
     )
 
 
-def report_of(seed, *, is_calm=True, has_new_calls=True, has_sends=False, hides_private=False):
+def report_of(
+    seed, *, is_calm=True, has_new_calls=True, has_sends=False, hides_private=False, has_free_threads=False
+):
     body = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls, has_sends=has_sends)
+    body = body._replace(has_free_threads=has_free_threads)
     counts, expected = Counter(), None
     counts["coroutines" if body.is_async else "plain functions"] += 1
     if is_calm:

@@ -100,10 +100,11 @@ class Dead(BaseException):
 class Outside:
     """The surroundings of one run of a body."""
 
-    def __init__(self, body, loop, random, emitted):
+    def __init__(self, body, loop, random, emitted, threads):
         self.body = body
         self.loop = loop
         self.emitted = emitted
+        self.threads = threads
         self.random = random
         self.effects = set()
         """The names of the functions that have begun."""
@@ -225,6 +226,7 @@ class Outside:
 
         def plain():
             self.loop.thread_seconds = seconds = self._begin(node, view, emit)
+            self.threads.switch()
             if not self.is_alive():  # another thread's last write would store its result
                 raise Dead
             self.note_end(seconds)

@@ -71,7 +71,7 @@ class World:
         """How often a pass has stopped for changes that were not declared."""
         self.items = []
         """What a reader gets of the job's output."""
-        self._own = self._worker = None
+        self._own = self._worker = self._job = None
         self._output_writers = set()
         """The tasks whose latest call has only stored output."""
         self.app = App("generated")
@@ -196,13 +196,22 @@ class World:
         if own is not None and own.is_dead:
             raise Dead
 
+    def _switch_threads(self):
+        """Not under the lock for settling a wait, at which the next thread could block for good."""
+        threads = self.outside.threads
+        stepper = self._job.stepper if threads.take_turns else None
+        if stepper is None or not stepper.settling._is_owned():
+            threads.switch()
+
     def _patches(self, session):
         call, run = session.call, session._run
 
         def crashing_call(work, **options):
+            self._switch_threads()
             before = self._before_call()
             result = call(work, **options)
             self._after_call(*before)
+            self._switch_threads()
             return result
 
         async def crashing_acall(work, **options):
@@ -221,6 +230,7 @@ class World:
             if self.deploy is not None and self.passes >= self.deploy.first_pass:
                 self.outside.deploy = self.deploy
             self._own = own = _Pass()
+            self._job = job
             if self.faults == "any":
                 self._plan_fault(own, job)
             token = _pass.set(own)
@@ -249,7 +259,8 @@ class World:
         """Let the writer in the background be late for half of the items, as a real one is."""
         if not self.outside.emitted.emits:
             return nullcontext()
-        from millpond.tasks._steps.sending.emitting import Emitter  # noqa: PLC0415 - the legacy SDK lacks it
+        # Its own module differs between releases.
+        from millpond.tasks._steps.stepper import Emitter  # noqa: PLC0415 - the legacy SDK lacks it
 
         start_writer = Emitter._start_writer
         store = Emitter.store
@@ -303,7 +314,8 @@ class World:
     async def play(self):
         """Return the description of the job when it has ended, or is stuck."""
         self._worker = asyncio.current_task()
-        with in_memory.TasksInMemory(replay=False) as fixture, self._late_writers():
+        with in_memory.TasksInMemory() as fixture, self._late_writers():
+            fixture.replay = False  # earlier releases lack the argument
             fixture._clock = _Clock(self.loop)
             session = self.app.session
             for name, replacement in self._patches(session).items():
