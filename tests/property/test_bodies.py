@@ -147,6 +147,18 @@ def test_a_send_keeps_its_place_behind_a_cancelled_step_and_a_removed_one():
     assert not report_of(16600121, has_sends=True).broken
 
 
+def test_a_new_step_waits_for_a_thread_that_is_held_at_a_send():
+    assert not report_of(16602070, has_sends=True).broken
+
+
+def test_a_send_keeps_its_place_behind_removed_steps_that_ended_among_those_of_other_threads():
+    assert not report_of(16604088, has_sends=True).broken
+
+
+def test_a_seed_with_threads_is_the_same_run_each_time():
+    assert report_of(16602144, has_sends=True) == report_of(16602144, has_sends=True)
+
+
 def test_a_new_call_at_a_semaphore_goes_on_once_the_stored_call_is_reached():
     assert not report_of(7400171).broken
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent import futures
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from itertools import count
+from random import Random
 
 import pytest
 
@@ -14,6 +17,8 @@ from millpond.tasks import App, Fail, JobCancelled, JobFailed, current
 from millpond.tasks._raised import Suspended
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.sending import sends
+from millpond.tasks.backends.memory import MemoryPort
+from tests.sim.bodies.threads import seeded_threads
 
 
 @pytest.fixture
@@ -419,6 +424,68 @@ def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, mill
     order.enqueue().result()
     millpond_tasks.drain()
     assert sorted(mailed) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("beside", "stored", "sent"),
+    [("step", [], []), ("send", [1], [1, 3]), ("send", [1, 2], [1, 2, 3]), ("wait", [], [])],
+)
+def test_a_thread_waits_for_another_whose_sends_are_known_by_their_places(
+    app, millpond_tasks, mail, mailed, *, beside, stored, sent
+):
+    """Two such sends take twice as long as the other thread's own patience."""
+    passes, announced, ends = count(), [], []
+    announcers = [app.task(name=name)(lambda number: announced.extend([number])) for name in "ab"]
+    others = {
+        "step": lambda: current().step("bill", int),
+        "send": lambda: mail.enqueue(3),
+        "wait": lambda: current().wait("paid"),
+    }
+
+    def announce(number):
+        for announcer in announcers:
+            announcer.enqueue(number)
+        for it in stored:
+            mail.enqueue(it)
+        current().step("ship", int)
+        ends.append(number)
+
+    @app.task(retries=[1])
+    def order() -> None:
+        current().step("charge", int)
+        if not (number := next(passes)):  # this pass ends before the other thread has begun
+            threads.run([partial(announce, number)])
+            raise OSError
+        for future in threads.run([partial(announce, number), others[beside]]):
+            future.result()
+
+    job = order.enqueue()
+    with seeded_threads(Random(0)) as threads:
+        for _ in range(2):
+            millpond_tasks.drain()
+            millpond_tasks.advance(1)
+    info = job.info()
+    assert (info.state == "done", info.waits_for) == ((False, "signal") if beside == "wait" else (True, None))
+    assert (ends[:2], announced, sorted(mailed)) == ([0, 1], [0, 0], sent)
+
+
+def test_a_thread_may_enqueue_while_the_owner_in_memory_works_for_another(
+    millpond_tasks, mail, mailed, monkeypatch
+):
+    append, sending = MemoryPort.append, []
+
+    async def append_beside_another_thread(port, messages):
+        monkeypatch.setattr(MemoryPort, "append", append)
+        sending.append(pool.submit(mail.using(id="second").enqueue, 2))
+        futures.wait(sending, timeout=0.1)  # it cannot end before this command has
+        await append(port, messages)
+
+    monkeypatch.setattr(MemoryPort, "append", append_beside_another_thread)
+    with futures.ThreadPoolExecutor(1) as pool:
+        mail.using(id="first").enqueue(1)
+    assert sending[0].result().is_new
+    millpond_tasks.drain()
+    assert mailed == [1, 2]
 
 
 @pytest.mark.parametrize(("varies", "waits_for", "sent"), [(False, "signal", [0, 1]), (True, "signal", [0])])

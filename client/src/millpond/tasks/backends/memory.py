@@ -8,6 +8,7 @@ The fixture in `millpond.testing.tasks` makes a `MemoryPort` for each app, and a
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -149,6 +150,8 @@ class MemoryPort:
         """The same for scheduled and waiting messages: the due time, the message's number, and the name."""
         self._repeated: dict[tuple[str, str], _Repeat] = {}
         self._numbers = count(1)
+        self._lock = threading.RLock()
+        """The threads of a body call side by side, and the owner does one thing at a time."""
         self.owner = MemoryOwner(self)
 
     def now_ms(self) -> int:
@@ -184,15 +187,20 @@ class MemoryPort:
 
     def _release_due(self) -> None:
         """Let the owner catch up with the clock, and make the messages ready that have become due."""
-        self.owner.catch_up()
-        while self._timers:
-            due_ms, _, _ = self._timers[0]
-            if due_ms > self.now_ms():
-                break
-            _, _, name = heappop(self._timers)
-            message = self.messages.get(name)
-            if message is not None and message.place in ("scheduled", "waiting") and message.due_ms <= due_ms:
-                self.move(message, "ready")
+        with self._lock:
+            self.owner.catch_up()
+            while self._timers:
+                due_ms, _, _ = self._timers[0]
+                if due_ms > self.now_ms():
+                    break
+                _, _, name = heappop(self._timers)
+                message = self.messages.get(name)
+                if (
+                    message is not None
+                    and message.place in ("scheduled", "waiting")
+                    and message.due_ms <= due_ms
+                ):
+                    self.move(message, "ready")
 
     def next_timer_ms(self) -> int | None:
         """Return when the next message may become due, or the next job may wake."""
@@ -294,12 +302,12 @@ class MemoryPort:
     def _messages_in(self, lane: str, place: Place) -> list[MemoryMessage]:
         return [
             message
-            for message in self.messages.values()
+            for message in list(self.messages.values())
             if (message.sent.lane, message.place) == (lane, place)
         ]
 
     async def lanes(self) -> list[str]:
-        return sorted({lane for lane, _ in self.messages} | self.owner.lanes)
+        return sorted({lane for lane, _ in list(self.messages)} | self.owner.lanes)
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         self._release_due()
@@ -337,16 +345,19 @@ class MemoryPort:
         return [status for status in statuses if status is not None]
 
     async def get(self, keys: list[str]) -> list[Stored]:
-        self.owner.catch_up()
-        return [self.stored(key) for key in keys]
+        with self._lock:
+            self.owner.catch_up()
+            return [self.stored(key) for key in keys]
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        for write in writes:
-            self.owner.keys.put(write)
-        return [self.stored(write.key) for write in writes]
+        with self._lock:
+            for write in writes:
+                self.owner.keys.put(write)
+            return [self.stored(write.key) for write in writes]
 
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
-        return [encode(self.owner.ask(decode_client_command(command))) for _, command in commands]
+        with self._lock:
+            return [encode(self.owner.ask(decode_client_command(command))) for _, command in commands]
 
     async def wait_for_end(self, key: str, version: int, seconds: float) -> Stored | None:
         return await self.wait(key, version, seconds)

@@ -182,10 +182,15 @@ class Path:
             self.latest_turn = outcome.turn
             _position.set((self._mark, item, outcome.turn))
 
-    def former_positions(self, position: int, marks: tuple[int, ...]) -> list[int]:
-        """Return the further positions that a branch had here, after calls that are declared as removed."""
+    def former_positions(
+        self, position: int, marks: tuple[int, ...], foreign: Container[str] = ()
+    ) -> list[int]:
+        """Return the further positions that a branch had here, after calls that are declared as removed.
+        `foreign`: calls that are known to be those of other branches.
+        """
         stored = list(self._rules.history.steps.values()) if self._removed else []
-        later = (it for it in stored if it.turn > position and it.marks == marks[: len(it.marks)])
+        own = (it for it in stored if it.marks == marks[: len(it.marks)] and it.name not in foreign)
+        later = (it for it in own if it.turn > position)
         # Neither a cancelled call nor an added one has moved the branch on.
         moves = (it for it in later if it.cancellation is None and not self.is_added(it.name))
         in_order = sorted(moves, key=attrgetter("turn"))

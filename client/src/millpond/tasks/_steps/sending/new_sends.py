@@ -29,14 +29,36 @@ def match_by_place(stepper: Stepper, place: Place, note: Note, thread: Branch | 
     """
     sends = stepper.environment.sends
     if sends.is_new(note):
-        former = stepper.path.former_positions(place.position, place.marks)
-        if thread is not None:
-            blocking(_let_others_send(stepper, thread, lambda: bool(sends.sole_unmatched(note, former))))
+        path = stepper.path
+        former = path.former_positions(place.position, place.marks)
+        if thread is not None and sends.sole_unmatched(note, former):
+            _hold(stepper, thread, note, former)
+        elif thread is not None and path.has_removals:  # other threads' calls may lie among the removed ones
+            _hold(stepper, thread, note, path.uncalled_turns(place.position))
+            former = path.former_positions(place.position, place.marks, foreign=stepper.rules.called)
         if (earlier := sends.claim_by_place(note, former)) is not note:
             return earlier
     if sends.contradicts_match(place, note):
         _stop(stepper, note, "an earlier pass may have made these sends in another order")
     return note
+
+
+def _hold(stepper: Stepper, thread: Branch, note: Note, former: list[int]) -> None:
+    """Wait before taking a stored send by its place. That counts as an active call: the thread's stored calls
+    are still to come, so the other branches must neither give up on those nor end the pass.
+    """
+    sends = stepper.environment.sends
+    unmatched = partial(sends.sole_unmatched, note, former)
+    if (stored := unmatched()) is None:
+        return
+    are_held = partial(sends.depends_on_held, stored, note.position)
+    sends.held.append(stored)
+    stepper.activity.begin_call()
+    try:
+        blocking(_let_others_send(stepper, thread, unmatched, are_held))
+    finally:
+        stepper.activity.end_call()
+        sends.held.remove(stored)
 
 
 async def prepare_send(call: StepCall, note: Note) -> None:
@@ -52,7 +74,7 @@ async def prepare_send(call: StepCall, note: Note) -> None:
         may_skip_calls = stepper.path.has_removals or stepper.skipped(position) is not None
         later = stepper.path.uncalled_turns(position) if may_skip_calls else []
         may_be_repeat = partial(sends.may_replace_stored, note, later, stepper.path.delayed_branches)
-        await _let_others_send(stepper, call.branch, may_be_repeat)
+        await _let_others_send(stepper, call.branch, may_be_repeat, lambda: bool(sends.held))
         if may_be_repeat():
             _stop(stepper, note, "an earlier pass has made sends with other arguments in its place")
         stepper.has_news = True
@@ -63,15 +85,19 @@ async def prepare_send(call: StepCall, note: Note) -> None:
     call.branch.raise_cancellation()
 
 
-async def _let_others_send(stepper: Stepper, branch: Branch, has_unmatched: Callable[[], bool]) -> None:
-    """Wait until other branches have repeated their sends to the same target from the same place."""
+async def _let_others_send(
+    stepper: Stepper, branch: Branch, has_unmatched: Callable[[], object], are_held: Callable[[], bool]
+) -> None:
+    """Wait until other branches have repeated their sends to the same target from the same place. The time
+    for that begins when they are no longer held.
+    """
     quiet_s = 0.0
     while has_unmatched():
         if quiet_s > stepper.bounded_keep_open_s(BRANCH_SECONDS):
             break
         others = await branch.pause_for_others(_NO_STEP, quiet_s)
         stepper.check()
-        quiet_s += CATCH_UP_POLL_SECONDS
+        quiet_s = 0.0 if are_held() else quiet_s + CATCH_UP_POLL_SECONDS
         if others == "idle":
             break
 

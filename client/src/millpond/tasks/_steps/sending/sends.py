@@ -152,7 +152,10 @@ class Sends:
         self._early_bytes = 0
         self._unnoted_targets: set[str] = set()
         """The targets of the sends beyond `EARLY_BYTES_MAX`."""
-        self._stored_ids: set[str] = set()
+        self.held: list[Note] = []
+        """The stored sends that threads wait to take by their places."""
+        self._stored_ids: dict[str, int] = {}
+        """Each with a number, which grows in the order of storing among the sends of one position."""
         self._unclaimed: dict[str, deque[Note]] = {}
         """By their digests: the notes of earlier passes that no send of this pass has matched."""
         self._unclaimed_at = defaultdict[tuple[str, int], dict[str, Note]](dict)
@@ -184,8 +187,8 @@ class Sends:
                 return
             stored = (note for value in _values(rules.history, SENDS) for note in _decode_notes(value))
             latest = {note.id: note for note in stored}.values()
+            self._stored_ids = {note.id: number for number, note in enumerate(latest)}
             for note in sorted(latest, key=lambda note: note.answer is None):  # a body may have tried twice
-                self._stored_ids.add(note.id)
                 self._unclaimed.setdefault(note.digest, deque()).append(note)
                 self._unclaimed_at[note.target, note.position][note.id] = note
                 self._stored_at[note.place].append(note)
@@ -234,6 +237,17 @@ class Sends:
             is_unmatched = earlier.id in self._unclaimed_at[earlier.target, earlier.position]
         # The members of a batch of another size would have no jobs.
         return earlier if is_unmatched and earlier.digest and earlier.members == note.members else None
+
+    def depends_on_held(self, stored: Note, position: int) -> bool:
+        """Whether a thread at `position` must let another that is held go on, before it takes a stored send.
+        That may be the other's next send. Or it is behind removed calls, among which the other has some.
+        """
+        numbers = self._stored_ids
+        return any(
+            (it.position, numbers[it.id]) < (stored.position, numbers[stored.id])
+            for it in self.held[:]
+            if it.position == position or stored.position != position
+        )
 
     def claim_by_place(self, note: Note, former_positions: list[int]) -> Note:
         """Return the note that `sole_unmatched` finds for a new send, or else the send's own."""
