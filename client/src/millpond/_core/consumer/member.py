@@ -712,6 +712,8 @@ class Member:
     def release(self, partitions: Iterable[Partition]) -> None:
         """Release revoked partitions, which the consumer has finished and committed."""
         self._request_commit_answer()
+        if self._pending:  # without an answer it would be repeated, perhaps once a partition has come back
+            self._pending.may_wait = False
         for partition in partitions:
             holding = self._held.get(partition)
             if holding is not None and holding.state is _State.REVOKED:

@@ -311,6 +311,19 @@ def test_what_had_no_answer_is_committed_again_before_a_partition_is_given_up():
     assert world.take_events("b") == [StartReading({(b"t-id", 2): None, (b"t-id", 3): 5})]
 
 
+def test_no_commit_is_left_to_repeat_once_a_partition_is_given_up():
+    """Rule G13: the partition may come back after a reset, which the repeated commit would undo."""
+    world = joined("a")
+    a = world.members["a"]
+    world.member("b")
+    world.run()
+    a.commit({(b"t-id", 3): 5}, may_wait=True)
+    a.release(t(2, 3))
+    world.run()
+    assert committed(world) == {3: 5}
+    assert a.is_committed
+
+
 def test_what_had_no_answer_is_committed_again_on_the_next_stream():
     world = joined("a")
     a = world.members["a"]
