@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 )
 
 const growthKeys = 50
@@ -87,4 +88,25 @@ func TestMembersWaitForEachOthersParents(t *testing.T) {
 	}
 	next(s, done)
 	equal(t, order.wrong, 0)
+}
+
+func TestADroppedMemberRepeatsAChildWhoseParentWasReadAgain(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	send := func(values ...string) {
+		for _, value := range values {
+			r := Record{Topic: s.name, Key: []byte("b"), Value: []byte(value)} // moves to partition 1
+			must(must(s.producer.Enqueue(s.ctx, r)).Wait(s.ctx))
+		}
+	}
+	send("0", "1")
+	s.python("client.admin.alter_topic(topic, partitions=2)")
+	s.ok(s.catchUp(s.ctx))
+	send("2", "3", "4")
+	member := s.consumer(InGroup(s.name), SessionTimeout(time.Second))
+	member.mu.Lock()
+	member.member.markedAt = time.Now().Add(time.Hour) // no automatic commit is due
+	member.mu.Unlock()
+	equal(t, s.read(member, 4), []string{"0", "1", "2", "3"})
+	s.standStill(member, func(*Consumer) {})
+	equal(t, s.read(member, 3), []string{"2", "3", "4"})
 }

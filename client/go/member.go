@@ -132,8 +132,9 @@ func (m *member) startOver(why error) {
 		m.client.log.Warn("millpond: the group has dropped this member, which joins again", "group", m.group,
 			"error", why)
 	}
+	repeated := m.childrenOfUncommitted()
 	for _, c := range m.cursors {
-		if m.drop(c); c.isReady && !m.isManual {
+		if m.drop(c); c.isReady && !m.isManual && !repeated[c.id] {
 			m.dropped[c.id] = c
 		}
 	}

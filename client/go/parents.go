@@ -41,6 +41,19 @@ func (k *Consumer) leaveChildren(parent *cursor) {
 	}
 }
 
+// childrenOfUncommitted returns the partitions with an ancestor that is read here, and not committed up to its
+// cut. Another member may read that again, so a dropped member must not continue them where it was.
+func (k *Consumer) childrenOfUncommitted() map[partitionID]bool {
+	v, children := k.client.view.Load(), map[partitionID]bool{}
+	for id := range k.cursors {
+		children[id] = slices.ContainsFunc(ancestors(v.byID[id.topicID], id.number), func(a ancestor) bool {
+			parent := k.cursors[a.id]
+			return parent != nil && parent.isReady && parent.committed.offset < min(a.cut, parent.offset)
+		})
+	}
+	return children
+}
+
 // watchParents runs checkParents for a consumer without a group.
 func (k *Consumer) watchParents() {
 	ticker := time.NewTicker(parentsInterval)

@@ -9,6 +9,8 @@ from millpond import TopicPartition
 from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
 from millpond.v1 import produce_pb2
 from millpond.wire.partitioner import partition_for
+from millpond_broker.core.metadata.growths import growths_of
+from millpond_broker.queues.growth import Growth
 from tests.sim.cluster.script import play, state_of, within
 from tests.sim.cluster.sdk import SdkProcess
 
@@ -165,6 +167,38 @@ def test_uncommitted_records_of_a_child_come_again_after_those_of_its_parent():
         play(story, seed=seed)
 
 
+@pytest.mark.parametrize("has_other_member", [False, True])
+def test_a_dropped_member_does_not_continue_a_child_whose_parent_is_read_again(has_other_member):
+    async def story(world, client):
+        rounds = await grown(client, 1, 2)
+        records, blocked = [], []
+        last = (await read(client, partitions=[1]))[-2]
+        options = {"group": "g", "session_timeout": 3, "commit_interval": 60}
+
+        async def freezes(own):
+            async with own.consumer("t", **options) as consumer:
+                async for record in consumer:
+                    records.append(record)
+                    if record == last:
+                        blocked.append(record)
+                        member.pause(10)
+                        await asyncio.sleep(0.01)
+
+        member = SdkProcess(world, 101, "member")
+        member.run(freezes)
+        await within(20, lambda: blocked)
+        if has_other_member:
+            await asyncio.sleep(5)
+            async with client.consumer("t", group="g", commit="manual") as other:
+                records.extend([await anext(other) for _ in KEYS])
+        await asyncio.sleep(60)
+        moved = [key for key in KEYS if partition_for(key, 2) == 1]
+        assert {by_key(records)[key][-1] for key in moved} == {rounds - 1}
+        assert len(blocked) <= 2, "a record that outlasts the session does not repeat for ever"
+
+    play(story, brokers=1, voters=1)
+
+
 def test_readers_with_part_of_the_topic_do_not_wait_for_the_rest():
     async def story(_world, client):
         rounds = await grown(client, 1, 2, 4)
@@ -211,6 +245,30 @@ def test_an_ordered_queue_that_begins_before_the_growths_keeps_the_order(is_stor
         assert by_key(handled) == counted(rounds)
 
     play(story)
+
+
+def test_a_priority_that_is_first_used_during_a_growth_keeps_the_order_too(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        check = Growth.check
+
+        async def with_late_priority(*arguments, **options):
+            decided = await check(*arguments, **options)
+            checked.set()
+            await sent.wait()
+            return decided
+
+        monkeypatch.setattr(Growth, "check", with_late_priority)
+        checked, sent = asyncio.Event(), asyncio.Event()
+        growing = asyncio.ensure_future(client.admin.alter_topic("t", partitions=2))
+        await checked.wait()
+        async with client.producer() as producer:
+            await with_priority(producer, 0)
+        sent.set()
+        await growing
+        assert growths_of(world.image.topics[world.image.topic_ids["t.high"]]) == ((2, (len(KEYS),)),)
+
+    play(story, brokers=1, voters=1)
 
 
 def test_a_parent_without_keys_holds_nobody_back():

@@ -44,6 +44,7 @@ from millpond._core.consumer.member import (
     StartReading,
 )
 from millpond._core.consumer.options import check_group, checked_group_durations
+from millpond._core.consumer.parents import waits_of
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.remedies import record_note
 from millpond._core.consumer.subscription import assign, subscribed
@@ -453,8 +454,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     def _follow_parents(self) -> None:
         # Automatic commits and transactions cover all partitions at once, and `read_all` has no order.
         if self._assignment.given_up_from and not (self._binding.is_auto or self._binding.producer):
-            waits = self._parents.waits_in(self._connection.view) if self._collected is None else []
-            self._assignment.rewind_children(waits)
+            waits = waits_of(self._fetcher.cursors.values(), self._connection.view)
+            self._assignment.rewind_children(waits if self._collected is None else [])
         super()._follow_parents()
 
     def _is_from_earlier_leader(self, key: TopicPartition, position: Position) -> bool:
@@ -470,9 +471,12 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._ready.set()
 
     def _on_partitions_lost(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
+        waits = waits_of(self._assignment.reading.values(), self._connection.view)
         lost = self._assignment.lose(partitions, is_fenced=is_fenced)
         self._callbacks.lost(lost)
         if is_fenced:
+            if self._binding.is_auto:
+                self._assignment.forget_dropped_children(waits)
             if self._binding.producer is not None:
                 self._group_end.void()
             _log.warning(

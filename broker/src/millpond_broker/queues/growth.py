@@ -154,9 +154,9 @@ class Growth:
 
     async def check(
         self, name: str, partitions: int, key_hash: str | None, *, reorders_keys: bool
-    ) -> list[bytes]:
-        """Check that a topic may have this many partitions, and this hash if one is given. Return the ids of
-        the topic and of its priority topics, as far as they are to grow in order.
+    ) -> dict[bytes, bool]:
+        """Check that a topic may have this many partitions, and this hash if one is given. Return, by id,
+        whether the topic and each of its priority topics is to grow in order.
 
         Raises InvalidRequest if later messages could overtake earlier ones, and a retriable error if a leader
         cannot tell.
@@ -164,7 +164,7 @@ class Growth:
         image = self._metadata.image
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None:
-            return []
+            return {}
         may_change_hash = topic.config.key_index != "true"  # otherwise no option helps
         is_rehashed = (
             may_change_hash and key_hash not in (None, topic.config.key_hash) and may_have_hashed_keys(topic)
@@ -180,12 +180,13 @@ class Growth:
         ]
         await self._check_queues(topic, _places_of(changing))
         # A standby follows its source, and the keys of a task queue only identify jobs.
-        if not changing or image.role.is_read_only or is_queue_of_app(name):
-            return []
+        if image.role.is_read_only or is_queue_of_app(name):
+            return {}
         if len(topic.partitions) < partitions:
             check_may_grow(topic)  # no option helps a compacted topic
         change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
-        in_order = []
+        in_order = {topic.topic_id: image.feature_level >= GROWTH_LEVEL}
+        in_order |= {each.topic_id: False for each in changing}
         for each in changing:
             try:
                 why = (
@@ -196,7 +197,7 @@ class Growth:
                     raise
                 continue
             if not why:
-                in_order.append(each.topic_id)
+                in_order[each.topic_id] = True
             elif not reorders_keys and await self.has_keys(each):
                 raise InvalidRequest(
                     reason=f"{each.name!r} has keyed records, and new ones could be read before the old"

@@ -8,7 +8,7 @@ what it may not see. `rpc/server.py` registers the service.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, Final
 
@@ -129,7 +129,7 @@ class AdminService:
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
         key_hash = TopicConfig().key_hash if "key_hash" in request.unset else request.set.get("key_hash")
-        in_order: Container[bytes] = ()
+        in_order: dict[bytes, bool] = {}
         if request.HasField("partitions") or key_hash in KEY_HASHES:
             in_order = await self._broker.queues().growth.check(
                 request.name, request.partitions, key_hash, reorders_keys=request.reorder_keys

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from types import MappingProxyType
 from typing import Final, TypeVar
 
 from millpond.wire.companions import DEAD_LETTERS
@@ -197,11 +198,12 @@ class Topics:
         admit: Admit | None = None,
         min_insync: int | None = None,
         replicas: int | None = None,
-        in_order: Container[bytes] = (),
+        in_order: Mapping[bytes, bool] = MappingProxyType({}),
     ) -> tuple[TopicImage, int]:
         """Change the settings of a topic, then add partitions. Each of the two steps succeeds or fails as a
         whole, and is applied to the topic's companions too. If that is interrupted, repeating the call does
-        the rest. The topics whose ids are `in_order` grow by rule 85.
+        the rest. `in_order` says which topics grow by rule 85. A companion that it lacks, because it is
+        newer, follows the topic.
 
         Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest, and
         BrokerNotReady if a growth in order was cancelled.
@@ -236,17 +238,21 @@ class Topics:
                 with suppress(UnknownTopic):  # deleted meanwhile
                     await self._metadata.propose(change)
         if partitions is not None:
+            is_in_order = in_order.get(topic.topic_id, False)
             with _report_unknown_topic_by_name(name):
-                await self._add_partitions(topic.topic_id, partitions, admit, in_order)
+                await self._add_partitions(topic.topic_id, partitions, admit, is_in_order=is_in_order)
             for companion in list(companions_of(self._metadata.image, topic)):
                 # Priority topics grow with their topic. A dead-letter topic has a number of its own.
                 if len(companion.partitions) < partitions and not companion.name.endswith(DEAD_LETTERS):
                     with suppress(UnknownTopic):  # deleted meanwhile
-                        await self._add_partitions(companion.topic_id, partitions, admit, in_order)
+                        its_order = in_order.get(companion.topic_id, is_in_order)
+                        await self._add_partitions(
+                            companion.topic_id, partitions, admit, is_in_order=its_order
+                        )
         return await self._wait_for_leaders(topic.topic_id, name)
 
     async def _add_partitions(
-        self, topic_id: bytes, partitions: int, admit: Admit | None, in_order: Container[bytes]
+        self, topic_id: bytes, partitions: int, admit: Admit | None, *, is_in_order: bool
     ) -> None:
         """Grow a topic to `partitions` in all, unless it has that many."""
         async with self._adding:
@@ -261,7 +267,7 @@ class Topics:
 
                 def plan(image: MetadataImage) -> AddPartitions | BeginGrowth:
                     command = self._check_open_file_limit(new_partitions(image, topic_id, partitions))
-                    if topic_id not in in_order:
+                    if not is_in_order:
                         return command
                     if partitions % command.first_partition:
                         raise BrokerNotReady(reason="another request has just added partitions")

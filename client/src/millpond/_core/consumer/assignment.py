@@ -88,7 +88,7 @@ class Assignment:
         self.has_forfeited = False
         """Whether a partition was given up with pending records, which another member will read again."""
         self.given_up_from: dict[Partition, int] = {}
-        """The first pending record of each such partition, until `rewind_children` has seen it."""
+        """The first pending record of each such partition, until its descendants have gone back."""
         self._dropped: dict[Partition, _Dropped] = {}
         """The partitions that were lost because the group dropped this member, until they are
         assigned again.
@@ -432,12 +432,22 @@ class Assignment:
         """Hand out the pending records of a partition again, if those of an ancestor will be read again by
         another member. A key would otherwise end on an old record (rule 87).
         """
-        for wait in waits:
-            partition = _partition_of(wait.child)
-            if self.given_up_from.get(wait.partition, wait.cut) < wait.cut and self.is_pending(partition):
+        for partition in self._take_children(waits):
+            if self.is_pending(partition):
                 self._rewind(partition, self._pending_from[partition])
                 self._uncommitted.pop(partition, None)
-        self.given_up_from.clear()
+
+    def forget_dropped_children(self, waits: Iterable[Wait]) -> None:
+        """Do not continue a dropped partition where it was, if another member may read the records of an
+        ancestor again (rule 87).
+        """
+        for partition in self._take_children(waits):
+            self._dropped.pop(partition, None)
+
+    def _take_children(self, waits: Iterable[Wait]) -> list[Partition]:
+        """Return, only once, the partitions with an ancestor that was given up before its cut."""
+        given_up_from, self.given_up_from = self.given_up_from, {}
+        return [_partition_of(it.child) for it in waits if given_up_from.get(it.partition, it.cut) < it.cut]
 
     def _rewind(self, partition: Partition, offset: int) -> None:
         """Hand out the records of a partition again from `offset` on, and count them as not finished."""

@@ -10,7 +10,7 @@ out what takes a request.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
@@ -35,6 +35,17 @@ class Wait(NamedTuple):
         return self.child.topic_id, self.key.partition
 
 
+def waits_of(cursors: Iterable[Cursor], view: ClusterView) -> list[Wait]:
+    """Return all ancestors of these cursors, finished or not."""
+    return [
+        Wait(cursor, TopicPartition(topic.name, partition), cut)
+        for cursor in cursors
+        if (topic := view.topics.get(cursor.key.topic)) is not None and topic.topic_id == cursor.topic_id
+        for partition, cut in ancestors(topic.growths, cursor.key.partition)
+        if cut
+    ]
+
+
 class Parents:
     """Decides which cursors of a consumer wait for an ancestor."""
 
@@ -54,8 +65,8 @@ class Parents:
     def update(self, view: ClusterView) -> bool:
         """Hold back and release cursors. Returns whether any has changed."""
         if view is not self._view or self._fetcher.moves != self._moves:
-            waits = self.waits_in(view)
             cursors = list(self._fetcher.cursors.values())
+            waits = waits_of(cursors, view)
             self.committed &= {wait for wait in waits if wait.key not in self._fetcher.cursors}
         elif waits := self.unfinished:
             cursors = list({wait.child: None for wait in waits})
@@ -72,16 +83,6 @@ class Parents:
             child.is_held = not child.is_held
         self._view, self._moves = view, self._fetcher.moves
         return bool(changed)
-
-    def waits_in(self, view: ClusterView) -> list[Wait]:
-        """Return all ancestors of all cursors, finished or not."""
-        return [
-            Wait(cursor, TopicPartition(key.topic, partition), cut)
-            for key, cursor in self._fetcher.cursors.items()
-            if (topic := view.topics.get(key.topic)) is not None and topic.topic_id == cursor.topic_id
-            for partition, cut in ancestors(topic.growths, key.partition)
-            if cut
-        ]
 
     def end_of(self, wait: Wait) -> int:
         """Return the offset up to which the ancestor has to be read."""
