@@ -9,7 +9,9 @@ from millpond import TopicPartition
 from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
 from millpond.v1 import produce_pb2
 from millpond.wire.partitioner import partition_for
+from millpond_broker.core.metadata.commands import BeginGrowth
 from millpond_broker.core.metadata.growths import growths_of
+from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.queues.growth import Growth
 from tests.sim.cluster.script import play, state_of, within
 from tests.sim.cluster.sdk import SdkProcess
@@ -324,6 +326,23 @@ def test_a_growth_ends_by_itself(kills_controller):
         await within(20, lambda: world.image.topics[topic_id].growing is None)
         assert kills_controller or len(world.image.topics[topic_id].partitions) == 6
         assert by_key(await read(client)) == counted(rounds + 1)
+
+    play(story)
+
+
+def test_a_repeated_command_succeeds_if_the_first_one_ends_just_before_it(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        topic_id, propose = world.image.topic_ids["t"], Metadata.propose
+
+        async def after_the_first(metadata, command, *arguments, **options):
+            if isinstance(command, BeginGrowth):
+                await propose(metadata, command)
+                await within(5, lambda: world.image.topics[topic_id].growing is None)
+            return await propose(metadata, command, *arguments, **options)
+
+        monkeypatch.setattr(Metadata, "propose", after_the_first)
+        assert len((await client.admin.alter_topic("t", partitions=2)).partitions) == 2
 
     play(story)
 

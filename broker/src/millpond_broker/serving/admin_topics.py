@@ -273,8 +273,16 @@ class Topics:
                         raise BrokerNotReady(reason="another request has just added partitions")
                     return BeginGrowth(topic_id, command.first_partition, command.assignments)
 
-                if isinstance(await self._place_partitions(plan), BeginGrowth):
-                    await self._wait_for_growth(topic_id, partitions)
+                try:
+                    command = await self._place_partitions(plan)
+                except InvalidRequest:
+                    # An earlier attempt of this request may just have added them.
+                    topic = self._metadata.image.topics.get(topic_id)
+                    if topic is None or len(topic.partitions) != partitions:
+                        raise
+                else:
+                    if isinstance(command, BeginGrowth):
+                        await self._wait_for_growth(topic_id, partitions)
 
     async def _wait_for_growth(self, topic_id: bytes, partitions: int) -> None:
         """Wait until the controller has ended a growth in order. Raises BrokerNotReady unless it has added
