@@ -350,7 +350,7 @@ address: ## set the public repository: URL=https://HOST/OWNER/NAME IMAGE=REGISTR
 search: $(VENV)/.installed-dev ## run everything randomized with new seeds, before releases or after large changes: SEARCH_SEEDS=n per simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
 	try() { told="make$$(printf " '%s'" "$$@")"; echo "== $$told"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  $$told"; }; \
-	for simulation in mixed 'mixed --tasks' 'mixed --order' 'mixed --standby' cluster 'cluster --group' 'cluster --queue' log-loss keys repairs erasures tasks bodies 'bodies --wild' 'bodies --sends' 'bodies --sends --wild' bulk raft; do \
+	for simulation in mixed 'mixed --tasks' 'mixed --order' 'mixed --standby' cluster 'cluster --group' 'cluster --queue' log-loss keys repairs growth erasures tasks bodies 'bodies --wild' 'bodies --sends' 'bodies --sends --wild' bulk raft; do \
 		try sim SIM_ARGS="$$simulation --first $$first --seeds $(SEARCH_SEEDS)"; done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \

@@ -21,6 +21,7 @@ SIMULATIONS = {
     "erasures": ("erasures", "erases of keys among kills, damage, moves, compactions and transactions"),
     "keys": ("keys", "an operator who holds, purges and replays the keys of an ordered queue"),
     "repairs": ("repairs", "an operator who pauses and resets a running group, and skips its records"),
+    "growth": ("growth", "a topic that grows while keyed records are written and read in every way"),
     "large": ("large", "100 brokers through kills and restarts, and what each step costs"),
     "raft": ("raft.command", "the voters of the metadata"),
     "tasks": ("tasks.command", "the rules of tasks, in callers and workers of several releases"),

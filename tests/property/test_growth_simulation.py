@@ -1,0 +1,39 @@
+"""The simulation of growths under faults is clean, and finds planted bugs."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond._core.consumer.parents import Parents
+from millpond._core.producer.outdated import OutdatedBatches
+from tests.sim import growth
+
+
+def _ignoring_other_members(is_finished):
+    return lambda parents, wait: wait.key not in parents._fetcher.cursors or is_finished(parents, wait)
+
+
+BUGS = {
+    "a producer writes to a child before its parent has responded": (
+        {"out-of-order"},
+        (OutdatedBatches, "holds", OutdatedBatches.note),
+    ),
+    "a member does not wait for a parent that another one reads": (
+        {"overtaken", "old-end", "wrong-copy"},
+        (Parents, "_is_finished", _ignoring_other_members(Parents._is_finished)),
+    ),
+}
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+def test_growths_under_faults_break_no_promise(seed):
+    assert growth.run(seed)["growths"] > 0
+
+
+@pytest.mark.planted
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found(monkeypatch, begin_search, bug):
+    promises, change = BUGS[bug]
+    monkeypatch.setattr(*change)
+    begin_search(change)
+    assert any(growth.report_of(seed).anomaly in promises for seed in range(1, 80) if seed % 4)
