@@ -306,16 +306,17 @@ def test_an_administrator_by_a_group_cannot_lock_itself_out(
     assert [rule.subject for rule in it.client.admin.list_rules()] == ["role:ops"]
 
 
-def test_partitions_are_added_to_a_topic_with_keys_only_with_reorder_keys(it: Setup) -> None:
+def test_a_topic_with_keys_grows_to_another_count_than_a_multiple_only_with_reorder_keys(it: Setup) -> None:
     it.apply("topics: {orders: {partitions: 1}}")
     with it.client.producer() as producer:
         producer.send("orders", b"created", key=b"order-1")
-    it.apply("topics: {orders: {partitions: 2}}", status=1)
-    it.cli.refusal("topic", "alter", "orders", "--partitions", "2")
-    assert len(it.client.admin.describe_topic("orders").partitions) == 1
-    it.apply("topics: {orders: {partitions: 2}}", "--reorder-keys")
-    it.cli.text("topic", "alter", "orders", "--partitions", "3", "--reorder-keys")
-    assert len(it.client.admin.describe_topic("orders").partitions) == 3
+    it.apply("topics: {orders: {partitions: 2}}")
+    it.apply("topics: {orders: {partitions: 3}}", status=1)
+    it.cli.refusal("topic", "alter", "orders", "--partitions", "3")
+    assert len(it.client.admin.describe_topic("orders").partitions) == 2
+    it.apply("topics: {orders: {partitions: 3}}", "--reorder-keys")
+    it.cli.text("topic", "alter", "orders", "--partitions", "4", "--reorder-keys")
+    assert len(it.client.admin.describe_topic("orders").partitions) == 4
 
 
 def test_a_principal_that_may_only_write_has_its_declaration_compared(it: Setup) -> None:

@@ -285,6 +285,7 @@ def test_a_topic_keeps_its_declared_settings_and_the_order_of_its_keys(gateway: 
     differing = {"name": topic, "exist_ok": True, "config": {"retention_ms": None}}
     assert gateway.call("POST", "/v1/topics", differing).error["code"] == "INVALID_CONFIG"
     gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"key": "k", "value": "v"}])
+    assert len(gateway.ok("PATCH", f"/v1/topics/{topic}", {"partitions": 2})["partitions"]) == 2
     assert gateway.call("PATCH", f"/v1/topics/{topic}", {"partitions": 5}).error["code"] == "INVALID_REQUEST"
     grown = gateway.ok("PATCH", f"/v1/topics/{topic}", {"partitions": 5, "reorder_keys": True})
     assert len(grown["partitions"]) == 5

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import closing
+from datetime import timedelta
 
 import pytest
 
@@ -116,8 +117,25 @@ def test_a_group_shows_its_lag_and_what_a_reset_would_change(gateway, cluster, n
     assert gateway.call("POST", f"/v1/groups/{name}/offsets", reset | {"to": "end"}).status == 400
     path = f"/v1/summaries/groups?topic={topic}"
     block_until(lambda: [each["lag_records"] for each in gateway.ok("GET", path)["groups"]] == [4])
-    (finding,) = gateway.ok("GET", f"/v1/attention?search={name}")["items"]
-    assert (finding["kind"], finding["cause"]) == ("group_lagging", "It has no members.")
+    assert gateway.ok("GET", f"/v1/attention?search={name}")["items"] == []  # old records, but just written
+
+
+@pytest.mark.new_interpreter
+def test_a_group_whose_records_have_waited_needs_attention(moved_clocks):
+    with LocalCluster() as cluster, running(cluster.bootstrap) as gateway:
+        topic = gateway.topic()
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "x"}] * 5)
+        with (
+            millpond.sync.connect(cluster.bootstrap) as client,
+            client.consumer(topic, group="g") as consumer,
+        ):
+            consumer.commit(next(iter(consumer)))
+        moved_clocks.sleep(timedelta(hours=2))
+
+        def findings():
+            return [(it["kind"], it["cause"]) for it in gateway.ok("GET", "/v1/attention?search=g")["items"]]
+
+        block_until(lambda: ("group_lagging", "It has no members.") in findings())
 
 
 def test_subjects_are_listed_with_their_newest_version(gateway, name):

@@ -174,6 +174,7 @@ class QueueSearch(QueueTopics):
         not name are left out. Rate topics are included only if the caller has `access` to them.
         """
         place = checked_place(message_id)
+        since = None if since is None else milliseconds(since, "since")
         await self._require_queue(topic, group, deadline)
         names = await self._tiers_of(topic, group, deadline, access)
         if "dead" in selection.states:
