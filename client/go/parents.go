@@ -13,11 +13,14 @@ import (
 
 const parentsInterval = 200 * time.Millisecond
 
+// hasPosition reports whether there is a cursor that knows its offset. Only a group has to place its cursors.
+func (c *cursor) hasPosition() bool { return c != nil && (c.isReady || c.isPlaced) }
+
 // unfinished returns the ancestors for which a cursor waits.
 func (k *Consumer) unfinished(v *view, c *cursor) []ancestor {
 	return slices.DeleteFunc(ancestors(v.byID[c.id.topicID], c.id.number), func(a ancestor) bool {
 		parent := k.cursors[a.id]
-		isReadHere := parent != nil && parent.isPlaced && parent.offset >= a.cut
+		isReadHere := parent.hasPosition() && parent.offset >= a.cut
 		return a.cut == 0 || isReadHere || c.finishedAncestors[a]
 	})
 }
@@ -116,7 +119,7 @@ func (k *Consumer) checkParents() *Error {
 func (k *Consumer) offsetsIn(children map[ancestor][]*cursor) (map[partitionID]int64, *Error) {
 	offsets, request := map[partitionID]int64{}, &pb.FetchGroupOffsets{}
 	for a := range children {
-		if parent := k.cursors[a.id]; parent != nil && parent.isPlaced {
+		if parent := k.cursors[a.id]; parent.hasPosition() {
 			offsets[a.id] = parent.offset
 		} else if _, isListed := offsets[a.id]; !isListed {
 			offsets[a.id], request.Partitions = 0, append(request.Partitions, (&cursor{id: a.id}).listed())
