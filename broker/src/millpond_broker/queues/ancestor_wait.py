@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
 from millpond.wire.growths import Ancestor
@@ -12,16 +13,25 @@ from millpond.wire.growths import Ancestor
 POLL_SECONDS: Final = 0.25
 
 
+class BeforeCut(NamedTuple):
+    """The state of a queue's messages before an ancestor's cut."""
+
+    is_settled: bool
+    is_waiting: bool = False
+    """Whether all that are left wait, as for a retry or a paused key."""
+
+
 class AncestorWait:
-    """The wait of one dispatcher. `is_settled` asks an ancestor's leader."""
+    """The wait of one dispatcher. `ask` asks an ancestor's leader."""
 
     def __init__(
-        self, ancestors: Iterable[Ancestor], is_settled: Callable[[Ancestor], Awaitable[bool]]
+        self, ancestors: Iterable[Ancestor], ask: Callable[[Ancestor], Awaitable[BeforeCut]]
     ) -> None:
+        self.is_behind_waiting = False
+        """Whether the partition is held back by messages that wait themselves. Its own then wait too."""
         self._unsettled = [ancestor for ancestor in ancestors if ancestor.cut]
-        self._is_settled = is_settled
+        self._ask = ask
         self._is_needed = asyncio.Event()
-        self._has_asked = False
 
     def holds(self) -> bool:
         """Whether no message may be leased in order yet. Only a call of this makes `run` ask."""
@@ -29,20 +39,22 @@ class AncestorWait:
             self._is_needed.set()
         return bool(self._unsettled)
 
-    @property
-    def is_undecided(self) -> bool:
-        """Whether messages are held back only because the leaders have yet to respond."""
-        return self._is_needed.is_set() and not self._has_asked
+    async def refresh(self) -> None:
+        """Ask about the ancestors, the oldest first, up to one that is not settled."""
+        with suppress(MillpondError):  # its leader is changing
+            for ancestor in self._unsettled[::-1]:
+                before_cut = await self._ask(ancestor)
+                if ancestor not in self._unsettled:
+                    continue  # another call was faster
+                self.is_behind_waiting = before_cut.is_waiting
+                if not before_cut.is_settled:
+                    return
+                self._unsettled.remove(ancestor)
 
     async def run(self, wake: Callable[[], None]) -> None:
         """Ask until all ancestors are settled, and then call `wake`."""
         while self._unsettled:
             await self._is_needed.wait()
-            try:
-                while self._unsettled and await self._is_settled(self._unsettled[-1]):
-                    self._unsettled.pop()
-            except MillpondError:  # its leader is changing
-                pass
-            self._has_asked = True
+            await self.refresh()
             wake()
             await asyncio.sleep(POLL_SECONDS)

@@ -37,7 +37,7 @@ from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
-from millpond_broker.queues.ancestor_wait import AncestorWait
+from millpond_broker.queues.ancestor_wait import AncestorWait, BeforeCut
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.replication.cuts import committed_end
 from millpond_broker.replication.keyed_records import KeySearch
@@ -93,16 +93,12 @@ class _Cut(NamedTuple):
 
 
 class _CheckCut(NamedTuple):
-    """Asks a partition's leader for `_Settled`: whether a queue has no message left before the cut."""
+    """Asks a partition's leader for the `BeforeCut` of one queue."""
 
     group: str
     cut: int
     topic_id: str
     partition: int
-
-
-class _Settled(NamedTuple):
-    is_settled: bool
 
 
 class _FindClients(NamedTuple):
@@ -120,7 +116,7 @@ _Request = _Count | _Search | _FindCut | _CheckCut | _FindClients
 _Question = Callable[[str, int], _Request]
 _CODEC: Final = EventCodec(
     {"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched}
-    | {"find-cut": _FindCut, "cut": _Cut, "check-cut": _CheckCut, "settled": _Settled}
+    | {"find-cut": _FindCut, "cut": _Cut, "check-cut": _CheckCut, "settled": BeforeCut}
     | {"find-clients": _FindClients, "clients": _Clients}
 )
 
@@ -277,16 +273,15 @@ class Growth:
     def ancestor_wait(self, group: str, topic_id: bytes, number: int) -> AncestorWait:
         """Return the wait of a queue's dispatcher for the ancestors of its partition."""
 
-        async def is_settled(ancestor: Ancestor) -> bool:
+        async def ask(ancestor: Ancestor) -> BeforeCut:
             if (topic := self.topic_of(topic_id)) is None:
-                return False
-            (answer,) = await self._ask_all(
-                partial(_CheckCut, group, ancestor.cut), [(topic, ancestor.partition)]
-            )
-            return bool(answer.is_settled)
+                return BeforeCut(is_settled=False)
+            answer = await self._ask(partial(_CheckCut, group, ancestor.cut), topic, ancestor.partition)
+            assert isinstance(answer, BeforeCut), "that is the reply to this question"
+            return answer
 
         topic = self.topic_of(topic_id)
-        return AncestorWait(ancestors(() if topic is None else growths_of(topic), number), is_settled)
+        return AncestorWait(ancestors(() if topic is None else growths_of(topic), number), ask)
 
     async def count_unsettled(self, topic: TopicImage, group: str) -> int:
         """Count a queue's messages that are ready, leased or waiting, in one topic. Raises BrokerNotReady."""
@@ -327,7 +322,7 @@ class Growth:
             await self._others.ask(broker_id, Coordinate(FOR_LEADER, _CODEC.encode(request)))
         )
 
-    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | _Settled | _Clients:
+    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | BeforeCut | _Clients:
         if isinstance(request, _Count):
             return await self._count(request)
         if isinstance(request, _FindClients):
@@ -366,17 +361,22 @@ class Growth:
             return "a group reads it with Kafka clients, or with clients of an earlier release"
         return ""
 
-    async def _check_cut(self, request: _CheckCut) -> _Settled:
+    async def _check_cut(self, request: _CheckCut) -> BeforeCut:
         place = bytes.fromhex(request.topic_id), request.partition
         try:
-            progress = (await self._dispatchers.view(request.group, *place)).progress
+            table = await self._dispatchers.view(request.group, *place)
         except TimeoutError:
-            return _Settled(is_settled=False)
-        bounds = self._partitions.find(*place).bounds()
+            return BeforeCut(is_settled=False)
+        partition = self._partitions.find(*place)
+        bounds, progress = partition.bounds(), table.progress
         unsettled = progress.cover_unsettled(bounds.log_start, min(request.cut, bounds.log_end))
         for redriven in progress.reopened:
             unsettled.discard(*redriven)
-        return _Settled(is_settled=not unsettled)
+        if not unsettled:
+            return BeforeCut(is_settled=True)
+        now_ms = self._clock.now_ms()
+        counts = describe(table, now_ms, request.cut, count_hidden=hidden_offset_counter(partition))
+        return BeforeCut(is_settled=False, is_waiting=counts.waiting > 0 and not counts.ready + counts.leased)
 
     async def _count(self, request: _Count) -> _Counted:
         place = bytes.fromhex(request.topic_id), request.partition

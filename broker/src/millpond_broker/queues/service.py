@@ -220,7 +220,10 @@ class WorkQueues:
         """Return a group's progress in a partition that this broker leads."""
         table = await self._dispatchers.view(*queue, end or 0)
         count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
-        return describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
+        counts = describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
+        if table.is_in_order and self._dispatchers.is_behind_waiting(*queue):
+            return counts._replace(ready=0, waiting=counts.waiting + counts.ready)
+        return counts
 
     async def count_reopenable(self, queue: Queue, ranges: Sequence[Range]) -> int | None:
         """Return how many of these messages `change` would reopen; None in a dead-letter topic."""
@@ -405,6 +408,9 @@ class WorkQueues:
         async with ReceiptCall(dispatcher, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             table = await call.wait_for_table()
+            if table.is_in_order:  # the caller may just have settled an ancestor's last message
+                await dispatcher.ancestor_wait.refresh()
+                table = await call.wait_for_table()
             table.records.look_ahead(self._clock.monotonic())
             dispatcher.wake()
             end = partition.stable_end
@@ -448,7 +454,7 @@ class WorkQueues:
         now = self._clock.monotonic()
         dispatcher.catch_up(table, now)
         if _receivable(table, now):
-            return dispatcher.room(call, 0.0, now) > 0 or dispatcher.ancestor_wait.is_undecided
+            return dispatcher.room(call, 0.0, now) > 0
         return table.records.is_preparing(end, self._clock.now_ms())
 
     async def _hand_out(
