@@ -274,9 +274,9 @@ class Consumer(Closing, Generic[K, V]):
                 and do not count toward `buffer_bytes`.
 
         Returns:
-            The records. There may be fewer than `min_records` after a timeout, at `stop`, or next to an error
-            or a gap in the log. The list is empty if nothing arrives in time. Once `finished` is true, an
-            empty list is returned immediately.
+            The records. There may be fewer than `min_records` after a timeout, at `stop`, or next to an
+            error, a gap in the log or a growth of the topic. The list is empty if nothing arrives in time.
+            Once `finished` is true, an empty list is returned immediately.
 
         Raises:
             ValueError: `min_records` is less than 1 or greater than `max_records`.

@@ -92,6 +92,15 @@ class Parents:
             stop = 0 if self.group_stop is None else self.group_stop(wait.partition)
         return min(wait.cut, self.log_ends.get(wait.partition, wait.cut), wait.cut if stop is None else stop)
 
+    @property
+    def awaits_program(self) -> bool:
+        """Whether a partition waits for an ancestor's records that are all fetched, but not handed out."""
+        cursors = self._fetcher.cursors
+        return any(
+            wait.key in cursors and cursors[wait.key].fetch_offset >= self.end_of(wait)
+            for wait in self.unfinished
+        )
+
     def _is_finished(self, wait: Wait) -> bool:
         if (parent := self._fetcher.cursors.get(wait.key)) is not None:
             return self._reader.handed_out_to(parent) >= self.end_of(wait)
