@@ -42,7 +42,7 @@ def test_pages_of_any_size_add_up_to_the_merge_of_the_whole_logs(backward, monke
         while cursor is not None:
             each = random.choice((1, 7, 100))
             step = await scans._step(
-                spans_of(cursor), each, read, lambda it: it, backward=backward, in_order=True
+                spans_of(cursor), each, read, lambda it: it, {}, backward=backward, in_order=True
             )
             taken = min(len(step.items), random.choice((3, 1000)))
             found += step.items[:taken]

@@ -24,6 +24,7 @@ from millpond._core.admin.scans import Piece, Span, foreign_cursor, in_turn, mer
 from millpond._core.admin.scans import Scan as Scan  # noqa: PLC0414 - its public place
 from millpond._core.admin.scans import cursor_of as cursor_of  # noqa: PLC0414 - its public place
 from millpond._core.backoff import Deadline
+from millpond._core.cluster_view import TopicView
 from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
@@ -77,11 +78,13 @@ class ScanAdmin(QueueContents):
     ) -> Scan[Stored]:
         """Read the next page of records from a set of partitions, merged by timestamp.
 
+        Within a page, each key keeps its order, also if its topic has grown to a multiple.
+
         Args:
             after: The cursor to continue from. Create the first with `millpond.admin.scans.cursor_of`, from
                 the offset ranges to read, and get later ones from `Scan.rest`.
             backward: Read the newest records first.
-            in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
+            in_order: Keep these orders across pages too. Pages may then be shorter, and a scan slower.
             each: Maximum records per partition in one page.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -103,7 +106,10 @@ class ScanAdmin(QueueContents):
                 # The newest records did not fit, so try a shorter span.
                 count = max(1, min(count // 2, reached - first))
 
-        return await _step(spans, each, read, lambda record: record, backward=backward, in_order=in_order)
+        topics = self._connection.view.topics
+        return await _step(
+            spans, each, read, lambda record: record, topics, backward=backward, in_order=in_order
+        )
 
     async def scan_queue(
         self,
@@ -181,8 +187,15 @@ class ScanAdmin(QueueContents):
                 )
                 return await self._read_queue(reading, span, count, backward=backward)
 
+            topics = self._connection.view.topics
             return await _step(
-                spans, each, read, lambda message: message.record, backward=backward, in_order=in_order
+                spans,
+                each,
+                read,
+                lambda message: message.record,
+                topics,
+                backward=backward,
+                in_order=in_order,
             )
 
         return await in_turn(STATES if state is None else (state,), after, scan)
@@ -366,6 +379,7 @@ async def _step(
     each: int,
     read: Callable[[TopicPartition, Span, int], Awaitable[Piece[T]]],
     record_of: Callable[[T], Stored],
+    topics: Mapping[str, TopicView],
     *,
     backward: bool,
     in_order: bool,
@@ -387,12 +401,12 @@ async def _step(
         raise failed.exceptions[0] from None
     pieces = {key: task.result() for key, task in zip(spans, reads, strict=True)}
     wanted = sum(len(items) for items, _ in pieces.values()) // 2
-    step, key = merged(spans, pieces, record_of, backward=backward, in_order=in_order)
+    step, key = merged(spans, pieces, record_of, topics, backward=backward, in_order=in_order)
     # What the step leaves out is read again. So if one busy partition cuts it short, read more of that one.
     for _ in range(REFILLS_MAX):
         if key is None or len(step.items) >= wanted or len(items := pieces[key][0]) >= each:
             break
         more, left = await read(key, pieces[key][1], min(each - len(items), wanted))
         pieces[key] = more + items if backward else items + more, left
-        step, key = merged(spans, pieces, record_of, backward=backward, in_order=in_order)
+        step, key = merged(spans, pieces, record_of, topics, backward=backward, in_order=in_order)
     return step

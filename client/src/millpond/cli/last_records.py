@@ -6,12 +6,11 @@ record left that could be among the last.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from millpond._core.admin.scans import cursor_of, spans_of
+from millpond._core.admin.scans import by_time, cursor_of, spans_of
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond.wire.records.record import Record, TopicPartition
 
@@ -34,7 +33,7 @@ async def last_records(
     search: Search | None = None,
 ) -> list[Stored]:
     """Return the last `count` records between these offsets, the oldest first. Partitions are merged by the
-    records' timestamps, and each keeps its own order.
+    records' timestamps, and each key keeps its order.
     """
     cursor = cursor_of({key: (starts[key], end) for key, end in ends.items()})
     newest: list[Stored] = []
@@ -43,8 +42,8 @@ async def last_records(
         step = await client.admin.scan_records(cursor, backward=True, each=each)
         found = step.items if search is None else await search(step.items)
         read = _by_partition([*newest, *found])
-        merged = heapq.merge(*read.values(), key=lambda record: record.timestamp, reverse=True)
-        newest = list(islice(merged, count))
+        topics = client._connection.view.topics  # noqa: SLF001 - applications need no cuts
+        newest = list(islice(by_time(read, lambda record: record, topics, backward=True), count))
         kept = _by_partition(newest)
         # Once one record of a partition is too old, so are all before it.
         finished = {key for key, records in read.items() if len(kept.get(key, ())) < len(records)}

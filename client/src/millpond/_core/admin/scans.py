@@ -7,11 +7,13 @@ Each step returns some items, and a cursor from which the next step continues. `
 from __future__ import annotations
 
 import heapq
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from millpond._core.cluster_view import TopicView
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.growths import ancestors
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import Record, TopicPartition
 
@@ -82,10 +84,42 @@ Piece = tuple[list[T], Span]
 """The items that were read of a partition, sorted by offset, and the span that is left."""
 
 
+def by_time(
+    runs: Mapping[TopicPartition, Sequence[T]],
+    record_of: Callable[[T], Record[Any, Any]],
+    topics: Mapping[str, TopicView],
+    *,
+    backward: bool,
+) -> Iterator[T]:
+    """Merge the items of partitions by their timestamps, and keep the order of each run.
+
+    An ancestor's records before its cut count as older than those of its descendants, whatever their
+    timestamps (rule 87).
+    """
+    latest_before: dict[tuple[str, int], dict[int, int]] = {}
+    for (topic, partition), run in runs.items():
+        if run and topic in topics and (growths := topics[topic].growths):
+            oldest = min(record_of(item).timestamp for item in run)
+            for ancestor, cut in ancestors(growths, partition):
+                by_cut = latest_before.setdefault((topic, ancestor), {})
+                by_cut[cut] = min(oldest, by_cut.get(cut, oldest))
+
+    def time_of(item: T) -> int:
+        record = record_of(item)
+        if (by_cut := latest_before.get((record.topic, record.partition))) is None:
+            return record.timestamp
+        return min([record.timestamp, *(latest for cut, latest in by_cut.items() if record.offset < cut)])
+
+    # Of equal times, the earlier run wins. An ancestor has a lower number than its descendants.
+    keys = sorted(runs, reverse=backward) if latest_before else runs
+    return iter(heapq.merge(*(runs[key] for key in keys), key=time_of, reverse=backward))
+
+
 def merged(
     before: Mapping[TopicPartition, Span],
     pieces: Mapping[TopicPartition, Piece[T]],
     record_of: Callable[[T], Record[Any, Any]],
+    topics: Mapping[str, TopicView],
     *,
     backward: bool,
     in_order: bool,
@@ -98,8 +132,8 @@ def merged(
     left = {key: span for key, (_, span) in pieces.items()}
     unmerged = {key: len(pieces[key][0]) for key, (start, end) in left.items() if in_order and start < end}
     exhausted = next((key for key, count in unmerged.items() if not count), None)
-    runs = (piece[::-1] if backward else piece for piece, _ in pieces.values())
-    items = list(heapq.merge(*runs, key=lambda item: record_of(item).timestamp, reverse=backward))
+    runs = {key: piece[::-1] if backward else piece for key, (piece, _) in pieces.items()}
+    items = list(by_time(runs, record_of, topics, backward=backward))
     keys = [TopicPartition(record.topic, record.partition) for record in map(record_of, items)]
     certain = 0
     while exhausted is None and certain < len(items):
