@@ -2,11 +2,15 @@
 
 import asyncio
 from collections import defaultdict
+from itertools import product
 
 import pytest
 
 from millpond import TopicPartition
+from millpond.admin.scans import cursor_of
+from millpond.cli.last_records import last_records
 from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
+from millpond.receipts import Outcome
 from millpond.v1 import produce_pb2
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.metadata.commands import BeginGrowth
@@ -366,3 +370,85 @@ def test_a_producer_that_does_not_say_how_it_placed_a_key_cannot_misplace_it(mon
                 await producer.send("t", b"6", key=moves)
 
     play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_worker_with_a_stop_ends_while_a_message_of_the_parent_waits(is_paused):
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 4)
+        await client.admin.alter_queue("t", "g", order="key")
+        if is_paused:
+            await client.admin.pause_queue("t", "g", keys=KEYS[:1])
+        handled = []
+
+        async def work(failing):
+            async with asyncio.timeout(20), client.worker("t", group="g", stop="end") as worker:
+                async for message in worker:
+                    if message.key == failing:
+                        await message.nack(delay=30)
+                    else:
+                        handled.append(message)
+                        await message.ack()
+
+        await work(KEYS[0])
+        assert {key: numbers[:3] for key, numbers in by_key(handled).items()} == {
+            key: [0, 1, 2] for key in KEYS[1:]
+        }
+        if is_paused:
+            await client.admin.resume_queue("t", "g", keys=KEYS[:1])
+        else:
+            await asyncio.sleep(35)
+        await work(None)
+        assert by_key(handled) == counted(rounds)
+
+    play(story)
+
+
+def test_a_poll_does_not_wait_for_records_that_its_own_hold_back():
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 4)
+        records = []
+        async with asyncio.timeout(20), client.consumer("t") as consumer:
+            while missing := rounds * len(KEYS) - len(records):
+                records += await consumer.poll(min_records=missing, timeout=100)
+        assert by_key(records) == counted(rounds)
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("step_ms", [0, -1000])
+def test_a_scan_keeps_the_order_whatever_the_timestamps(step_ms):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        now_ms = world.hosts[1].broker._clock.now_ms()
+        async with client.producer() as producer:
+            for number, count in enumerate((1, 2, 6)):
+                await client.admin.alter_topic("t", partitions=count)
+                await send_round(producer, number, timestamps=[now_ms + number * step_ms] * len(KEYS))
+        ends = await client.admin.list_offsets("t", at="end")
+        for backward, each in product((False, True), (7, 100)):
+            records, cursor = [], cursor_of({key: (0, end) for key, end in ends.items()})
+            while cursor is not None:
+                page = await client.admin.scan_records(cursor, backward=backward, in_order=True, each=each)
+                records += page.items
+                cursor = page.rest(len(page.items))
+            assert by_key(records[::-1] if backward else records) == counted(3)
+        for count in (30, 100):
+            found = by_key(await last_records(client, dict.fromkeys(ends, 0), ends, count))
+            assert all(numbers == [0, 1, 2][-len(numbers) :] for numbers in found.values())
+
+    play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("matching", [None, "key = key-3"])
+def test_callers_that_do_not_wait_receive_all_messages_in_order(matching):
+    async def story(_world, client):
+        rounds = await grown(client, 1, 2, 4, each=2)
+        await client.admin.alter_queue("t", "g", order="key", filter=matching)
+        handled = []
+        while messages := await client.receipts.receive("t", "g", 100):
+            handled += messages
+            await client.receipts.settle([Outcome(message.receipt) for message in messages])
+        assert by_key(handled) == ({b"key-3": list(range(rounds))} if matching else counted(rounds))
+
+    play(story)

@@ -1,16 +1,18 @@
 """Kafka's clients and the SDK agree on the partition of a key."""
 
 import asyncio
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 
 import pytest
-from confluent_kafka import KafkaError, Producer
+from confluent_kafka import Consumer, KafkaError, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond import Write
 from millpond.backup import back_up, opened, restore
-from millpond.errors import InvalidRecord, MillpondError
+from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
 from tests.support.gateway import running
+from tests.support.waiting import block_until
 
 KEYS = [b"user-%d" % number**3 for number in range(30)]
 PARTITIONERS = {"murmur2": "murmur2_random", "crc32": "consistent_random"}
@@ -242,3 +244,31 @@ def test_the_http_gateway_is_rejected_even_if_it_chooses_the_partitions(
         results = gateway.call("POST", f"/v1/topics/{name}/messages", messages).json["results"]
     assert {result["error"]["code"] for result in results[1:]} == {"INVALID_RECORD"}
     assert places(sync_client, name) == set(placed.items())
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_a_kafka_writer_makes_a_growth_need_the_option(sync_client, gateways, name, partitions):
+    """It agrees with the topic's hash, but would go on placing keys by the old number of partitions."""
+    sync_client.admin.create_topic(name, partitions=partitions, config={"key_hash": "murmur2"})
+    write_as_kafka(gateways[0], name, PARTITIONERS["murmur2"])
+    with pytest.raises(InvalidRequest):
+        sync_client.admin.alter_topic(name, partitions=6)
+    assert len(sync_client.admin.alter_topic(name, partitions=6, reorder_keys=True).partitions) == 6
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_kafka_group_makes_a_growth_need_the_option(sync_client, gateways, topic, protocol):
+    with sync_client.producer() as producer:
+        send_many(producer, topic)
+    settings = {"group.id": topic, "group.protocol": protocol, "auto.offset.reset": "earliest"}
+    with closing(Consumer({"bootstrap.servers": gateways[0]} | settings)) as member:
+        member.subscribe([topic])
+        assert member.poll(30).key() == KEYS[0]
+        with pytest.raises(InvalidRequest):
+            sync_client.admin.alter_topic(topic, partitions=2)
+
+    def has_grown():
+        with suppress(InvalidRequest):
+            return sync_client.admin.alter_topic(topic, partitions=2)
+
+    block_until(has_grown, "the topic grows once the group has left")
