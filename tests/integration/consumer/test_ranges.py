@@ -58,8 +58,10 @@ async def test_small_batches_are_joined_up_to_a_bound_and_around_markers(client,
         assert (first.values, first.offsets) == ([0, 1, 2, 3], [0, 1, 4, 5])
         assert consumer.position(name, 0) == first.next_offset == 6
         assert (await anext(batches)).values == [4]
-        with pytest.raises(DeserializationError):
+        with pytest.raises(DeserializationError) as raised:
             await anext(batches)
+        await consumer.seek(name, 0, offset=raised.value.record.offset + 1)
+        await until(lambda: all(cursor.fetched_all for cursor in consumer._fetcher.cursors.values()))
         assert [batch.values async for batch in batches] == [[5, 6]]
 
 

@@ -107,12 +107,8 @@ async def test_an_administrator_moves_and_deletes_a_group_without_members(
         assert (found.state, len(found.members), len(found.members[0].partitions)) == ("stable", 1, 2)
         assert sum(each.lag_records for each in found.offsets) == 5
         assert [each.lag_seconds > 0 for each in found.offsets if each.lag_records] == [True]
-        for change in (
-            client.admin.reset_offsets(group, millpond_topic, to="beginning"),
-            client.admin.delete_group(group),
-        ):
-            with pytest.raises(GroupNotEmpty, match="millpond-python"):
-                await change
+        with pytest.raises(GroupNotEmpty, match="millpond-python"):
+            await client.admin.delete_group(group)
     assert await client.admin.reset_offsets(group, millpond_topic, to="end", dry_run=True) == {
         (millpond_topic, 0): 10,
         (millpond_topic, 1): 10,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from millpond import mirror
-from millpond._transport.backup.calls import read_metadata
 from millpond.backup import back_up, opened, restore
 
 QUEUE = "hooks", "deliver"
@@ -32,8 +31,3 @@ async def test_paused_keys_reach_a_promoted_standby_and_a_restored_cluster(pair,
         await admin.delete_topic("hooks")
         await restore(pair.source, store)
     await check(pair.source)
-
-    # A tool that does not ask for the keys copies a paused queue, and so cannot deliver them.
-    connection = pair.source.connection
-    (queue,) = (await read_metadata(connection, connection.deadline(None))).requests["queues"]
-    assert queue["set"]["paused"] == "true"

@@ -7,7 +7,7 @@ import re
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -57,8 +57,8 @@ def scraped() -> Iterator[list[str]]:
                     producer.send("orders", b"%d" % number, partition=number % 3)
                 for delay in (0, 3600):
                     producer.schedule("orders", b"", delay=delay, priority="low")
-            with client.consumer("orders", group="billing") as consumer:
-                next(consumer)
+            with suppress(KeyError), client.consumer("orders", group="billing") as consumer:
+                raise KeyError(next(consumer).value)
             with client.worker("orders", group="shipping") as worker:
                 worker.poll(timeout=10.0)
             _fill_a_queue(client)
@@ -75,6 +75,7 @@ def scraped() -> Iterator[list[str]]:
                         and sum(_values(texts, "millpond_scheduled_pending", topic="orders")) == 1
                         and sum(_values(texts, "millpond_scheduled_posted_total", topic="orders")) == 1
                         and len(_values(texts, "millpond_group_lag_records")) == 6  # with orders.low
+                        and _values(texts, "millpond_group_partition_stuck_seconds", group="billing")
                         and _values(texts, "millpond_queue_depth", topic="bounded") == [1]
                         and _values(texts, "millpond_topic_refused_total", topic="bounded", code="QUEUE_FULL")
                         and _values(texts, "millpond_transaction_open_seconds", topic="invoices")

@@ -126,7 +126,7 @@ class Window(pydantic.BaseModel):
 
 @pytest.mark.parametrize(("given", "plain"), [*VALUES, *WITH_NANOSECONDS], ids=repr)
 @pytest.mark.usefixtures("millpond_tasks")
-def test_tasks_and_steps_get_the_base_class(given, plain):
+def test_tasks_get_the_base_class_and_a_step_keeps_those_of_pandas(given, plain):
     app = App("times")
     seen = []
 
@@ -146,7 +146,8 @@ def test_tasks_and_steps_get_the_base_class(given, plain):
 
     seen.append(typed.enqueue(given).result())
     untyped.enqueue(given).result()
-    assert list(map(described, seen)) == [described(plain)] * 4
+    of_step = given if type(given).__module__.startswith("pandas") else plain
+    assert list(map(described, seen)) == [described(plain)] * 3 + [described(of_step)]
 
 
 @pytest.mark.usefixtures("millpond_tasks")
