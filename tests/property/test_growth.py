@@ -396,6 +396,7 @@ def test_a_worker_with_a_stop_ends_while_a_message_of_the_parent_waits(is_paused
         }
         if is_paused:
             await client.admin.resume_queue("t", "g", keys=KEYS[:1])
+            assert (await client.admin.describe_queue("t", "g")).waiting == 0
         else:
             await asyncio.sleep(35)
         await work(None)
@@ -450,5 +451,28 @@ def test_callers_that_do_not_wait_receive_all_messages_in_order(matching):
             handled += messages
             await client.receipts.settle([Outcome(message.receipt) for message in messages])
         assert by_key(handled) == ({b"key-3": list(range(rounds))} if matching else counted(rounds))
+
+    play(story)
+
+
+def test_a_parent_that_ends_with_a_marker_holds_no_caller_back():
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=1)
+        await client.admin.alter_queue("t", "g", order="key")
+        async with client.producer(transactional_id="writer") as producer:
+            for number, count in enumerate((2, 4, 8)):
+                await in_transaction(producer, number)
+                await asyncio.sleep(1)
+                handled = []
+                while len(handled) < len(KEYS):
+                    handled += (messages := await client.receipts.receive("t", "g", 1))
+                    assert messages
+                    await client.receipts.settle([Outcome(messages[0].receipt)])
+                await client.admin.alter_topic("t", partitions=count)
+            key = next(key for key in KEYS if partition_for(key, 8) >= 4)
+            async with producer.transaction():
+                await producer.enqueue("t", b"3", key=key)
+            await asyncio.sleep(1)
+        assert by_key(await client.receipts.receive("t", "g")) == {key: [3]}
 
     play(story)

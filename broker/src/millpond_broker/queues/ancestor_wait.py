@@ -27,8 +27,7 @@ class AncestorWait:
     def __init__(
         self, ancestors: Iterable[Ancestor], ask: Callable[[Ancestor], Awaitable[BeforeCut]]
     ) -> None:
-        self.is_behind_waiting = False
-        """Whether the partition is held back by messages that wait themselves. Its own then wait too."""
+        self._was_behind_waiting = False
         self._unsettled = [ancestor for ancestor in ancestors if ancestor.cut]
         self._ask = ask
         self._is_needed = asyncio.Event()
@@ -39,17 +38,26 @@ class AncestorWait:
             self._is_needed.set()
         return bool(self._unsettled)
 
-    async def refresh(self) -> None:
-        """Ask about the ancestors, the oldest first, up to one that is not settled."""
+    async def is_behind_waiting(self) -> bool:
+        """Whether the partition is held back by messages that wait themselves. Workers stop on that, so it is
+        confirmed first.
+        """
+        return self._was_behind_waiting and await self.refresh()
+
+    async def refresh(self) -> bool:
+        """Ask about the ancestors, the oldest first, up to one that is not settled. Returns whether that
+        one's messages are known to wait.
+        """
         with suppress(MillpondError):  # its leader is changing
             for ancestor in self._unsettled[::-1]:
                 before_cut = await self._ask(ancestor)
                 if ancestor not in self._unsettled:
                     continue  # another call was faster
-                self.is_behind_waiting = before_cut.is_waiting
+                self._was_behind_waiting = before_cut.is_waiting
                 if not before_cut.is_settled:
-                    return
+                    return before_cut.is_waiting
                 self._unsettled.remove(ancestor)
+        return False
 
     async def run(self, wake: Callable[[], None]) -> None:
         """Ask until all ancestors are settled, and then call `wake`."""

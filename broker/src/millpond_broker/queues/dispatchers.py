@@ -195,10 +195,10 @@ class Dispatchers:
         dispatcher = self._running.get((group, topic_id.hex(), number))
         return None if dispatcher is None else dispatcher.table
 
-    def is_behind_waiting(self, group: str, topic_id: bytes, number: int) -> bool:
+    async def is_behind_waiting(self, group: str, topic_id: bytes, number: int) -> bool:
         """Whether an ancestor's waiting messages hold all of this partition's back (rule 87)."""
         dispatcher = self._running.get((group, topic_id.hex(), number))
-        return dispatcher is not None and dispatcher.ancestor_wait.is_behind_waiting
+        return dispatcher is not None and await dispatcher.ancestor_wait.is_behind_waiting()
 
     def check_stored(self, group: str, topic_id: bytes, number: int) -> None:
         """Raise BrokerNotReady while a closed cluster's leader has outcomes that the coordinator lacks. The

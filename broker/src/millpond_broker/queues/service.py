@@ -218,10 +218,11 @@ class WorkQueues:
 
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
         """Return a group's progress in a partition that this broker leads."""
+        is_behind_waiting = await self._dispatchers.is_behind_waiting(*queue)
         table = await self._dispatchers.view(*queue, end or 0)
         count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
         counts = describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
-        if table.is_in_order and self._dispatchers.is_behind_waiting(*queue):
+        if table.is_in_order and is_behind_waiting:
             return counts._replace(ready=0, waiting=counts.waiting + counts.ready)
         return counts
 
