@@ -50,17 +50,17 @@ with millpond.sync.connect() as client, client.consumer("trips", group="g") as c
 
 
 @pytest.fixture
-def cluster() -> Iterator[LocalCluster]:
+def broker() -> Iterator[LocalCluster]:
     with LocalCluster() as found:
         yield found
 
 
 @pytest.fixture
-def released(cluster, tmp_path):
+def released(broker, tmp_path):
     """Starts the Python of the last release with some arguments."""
     extract_source(RELEASED[-1], tmp_path)
     path = os.pathsep.join(str(tmp_path / source) for source in SOURCES)
-    variables = {"PYTHONPATH": path, "MILLPOND_BOOTSTRAP": cluster.bootstrap}
+    variables = {"PYTHONPATH": path, "MILLPOND_BOOTSTRAP": broker.bootstrap}
     pipes = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
 
     @contextmanager
@@ -80,9 +80,9 @@ def released(cluster, tmp_path):
 
 
 def test_a_released_producer_misplaces_no_key_and_a_released_member_needs_the_option(
-    cluster, released, tmp_path
+    broker, released, tmp_path
 ) -> None:
-    with cluster.sync_client() as client:
+    with broker.sync_client() as client:
         client.admin.create_topic("trips", partitions=1)
         with released("-c", PRODUCER) as producer:
             assert producer.stdout.readline()
@@ -100,12 +100,12 @@ def test_a_released_producer_misplaces_no_key_and_a_released_member_needs_the_op
                 client.admin.alter_topic("trips", partitions=8)
 
 
-async def test_the_released_commands_keep_the_cuts(cluster, released, tmp_path) -> None:
+async def test_the_released_commands_keep_the_cuts(broker, released, tmp_path) -> None:
     def run(*arguments: str) -> None:
         with released("-m", "millpond", *arguments):
             pass
 
-    async with cluster.client() as client, client.producer() as producer:
+    async with broker.client() as client, client.producer() as producer:
         await client.admin.create_topic("trips", partitions=1)
         await producer.send_many("trips", [b"x"] * len(KEYS), keys=KEYS)
         await client.admin.alter_topic("trips", partitions=4)
@@ -117,6 +117,6 @@ async def test_the_released_commands_keep_the_cuts(cluster, released, tmp_path) 
         run("backup", "backups")
         await client.admin.delete_topic("trips")
         run("restore", "backups")
-    async with cluster.client() as client:
+    async with broker.client() as client:
         await client.admin.describe_topic("trips")
         assert view_of(client).topics["trips"].growths == ((4, (len(KEYS),)),)

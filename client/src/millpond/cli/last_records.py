@@ -42,7 +42,7 @@ async def last_records(
         step = await client.admin.scan_records(cursor, backward=True, each=each)
         found = step.items if search is None else await search(step.items)
         read = _by_partition([*newest, *found])
-        topics = client._connection.view.topics  # noqa: SLF001 - applications need no cuts
+        topics = client.connection.view.topics
         newest = list(islice(by_time(read, lambda record: record, topics, backward=True), count))
         kept = _by_partition(newest)
         # Once one record of a partition is too old, so are all before it.

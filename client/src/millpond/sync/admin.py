@@ -533,11 +533,13 @@ class Admin:
     scan_records = _as_blocking(asyncio_admin.Admin.scan_records)
     """Read the next page of records from a set of partitions, merged by timestamp.
 
+    Within a page, each key keeps its order, also if its topic has grown to a multiple.
+
     Args:
         after: The cursor to continue from. Create the first with `millpond.admin.scans.cursor_of`, from
             the offset ranges to read, and get later ones from `Scan.rest`.
         backward: Read the newest records first.
-        in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
+        in_order: Keep these orders across pages too. Pages may then be shorter, and a scan slower.
         each: Maximum records per partition in one page.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
