@@ -128,6 +128,26 @@ def test_buffered_records_move_with_their_keys_and_chosen_ones_stay(is_transacti
     play(story)
 
 
+def test_a_child_gets_no_record_while_its_parent_has_not_responded():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        topic_id = world.image.topic_ids["t"]
+        async with client.producer() as producer:
+            await send_round(producer, 0)
+            growing = asyncio.ensure_future(client.admin.alter_topic("t", partitions=2))
+            async with asyncio.timeout(10):
+                while world.image.topics[topic_id].growing is None:
+                    await asyncio.sleep(0.0001)
+                rounds = 1
+                while not growing.done():  # so the first records by the new count find others in flight
+                    await enqueue_round(producer, rounds)
+                    rounds += 1
+                    await asyncio.sleep(0.001)
+        assert by_key(await read(client)) == counted(rounds)
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_member_waits_until_another_has_committed_the_parent():
     async def story(_world, client):
         rounds = await grown(client, 1, 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond._core.consumer.parents import Parents
-from millpond._core.producer.outdated import OutdatedBatches
+from millpond._core.producer import outdated
 from tests.sim import growth
 
 
@@ -14,9 +14,9 @@ def _ignoring_other_members(is_finished):
 
 
 BUGS = {
-    "a producer writes to a child before its parent has responded": (
+    "a producer puts records that it places again before earlier ones": (
         {"out-of-order"},
-        (OutdatedBatches, "holds", OutdatedBatches.note),
+        (outdated, "insort", lambda ready, part, **_order: ready.insert(0, part)),
     ),
     "a member does not wait for a parent that another one reads": (
         {"overtaken", "old-end", "wrong-copy"},
