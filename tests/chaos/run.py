@@ -15,6 +15,7 @@ import millpond
 from tests.chaos import jobs
 from tests.chaos.containers import ChaosError, Containers
 from tests.chaos.erasing import Erasing
+from tests.chaos.growing import Growing
 from tests.chaos.interrupts import interruptible
 from tests.chaos.judge import FRESH, differences
 from tests.chaos.nemesis import WHOLE_SECONDS_MAX, Nemesis
@@ -45,6 +46,7 @@ class Run:
         self._workers = Workers(containers.bootstrap, topic, directory, options)
         self._observer = Observer(containers, topic)
         self._erasing = None if options.running else Erasing(containers)
+        self._growing = None if options.running else Growing(containers.bootstrap, options.minutes * 60)
         self.timeline = Timeline(topic, MIN_INSYNC)
         self._began_at = time.monotonic()
         self._crashed = 0
@@ -94,7 +96,7 @@ class Run:
                 await self._workers.start(name, role)
             await self._first_acknowledgements()
             self._say(f"{len(clients)} clients started; injecting faults for {self._options.minutes:g} min")
-            async with self._beside([self._erasing.run()] if self._erasing else []):
+            async with self._beside([each.run() for each in (self._erasing, self._growing) if each]):
                 await self.nemesis.run(time.monotonic() + self._options.minutes * 60)
             self.failures += self.nemesis.failures
             await self._finish()
@@ -137,6 +139,9 @@ class Run:
         if self._erasing is not None:
             self._say(f"{self._erasing.summary()}; searching the disks")
             self.failures += await self._erasing.failures()
+        if self._growing is not None:
+            self._say(f"{self._growing.summary()}; checking each key's order")
+            self.failures += await self._growing.failures()
         if self._options.plant_loss:
             self._say(f"planting a loss: deleting the last {LOST_BYTES} bytes of partition 0 on all brokers")
             await asyncio.to_thread(self._containers.lose_tail, f"{self._topic}-0", LOST_BYTES)
