@@ -25,6 +25,7 @@ BUGS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
 def test_growths_under_faults_break_no_promise(seed):
     assert growth.run(seed)["growths"] > 0
