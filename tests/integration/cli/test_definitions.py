@@ -310,7 +310,8 @@ def test_a_topic_with_keys_grows_to_another_count_than_a_multiple_only_with_reor
     it.apply("topics: {orders: {partitions: 1}}")
     with it.client.producer() as producer:
         producer.send("orders", b"created", key=b"order-1")
-    it.apply("topics: {orders: {partitions: 2}}")
+    assert "--reorder-keys" not in it.apply("topics: {orders: {partitions: 2}}")
+    assert "--reorder-keys" in it.apply("topics: {orders: {partitions: 3}}", "--dry-run", status=3)
     it.apply("topics: {orders: {partitions: 3}}", status=1)
     it.cli.refusal("topic", "alter", "orders", "--partitions", "3")
     assert len(it.client.admin.describe_topic("orders").partitions) == 2

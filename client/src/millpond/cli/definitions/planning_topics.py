@@ -51,7 +51,7 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
         advice = f"change that with `millpond topic alter {name} --replicas {numbers['replicas']}`"
         raise InvalidConfig(key="replicas", reason=f"the topic has {there.replicas}; {advice}")
     if numbers.get("partitions", math.inf) < len(there.partitions):
-        reason = f"the topic has {len(there.partitions)}, and cannot get fewer"
+        reason = f"the topic has {len(there.partitions)}, and cannot get fewer; update the file"
         raise InvalidConfig(key="partitions", reason=reason)
     _change(plan, there, topic, numbers.get("min_insync"))
     if (partitions := numbers.get("partitions", 0)) > len(there.partitions):
@@ -60,7 +60,8 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
             tried = topics.add_partitions(
                 plan.image, 0, new_partitions(plan.image, there.topic_id, partitions)
             )
-            detail = f"partitions: {len(there.partitions)} -> {partitions} (keys move to other partitions)"
+            order = _effect_on_order(len(there.partitions), partitions, may_reorder=plan.allowed.reorder_keys)
+            detail = f"partitions: {len(there.partitions)} -> {partitions} ({order})"
             change = Change("change", "topic", name, (detail,))
             plan.add(
                 place,
@@ -70,6 +71,16 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
                     name, partitions=partitions, reorder_keys=plan.allowed.reorder_keys
                 ),
             )
+
+
+def _effect_on_order(before: int, after: int, *, may_reorder: bool) -> str:
+    """Describe a growth. Only the brokers know the topic's keys and clients, so they may still reject it."""
+    is_multiple = after % before == 0
+    if may_reorder:
+        return "keys keep their order if the topic's clients can" if is_multiple else "keys lose their order"
+    if is_multiple:
+        return "keys keep their order"
+    return f"not a multiple of {before}: needs --reorder-keys if the topic has keyed records"
 
 
 def _create(plan: Plan, name: str, topic: Topic, numbers: Mapping[str, int]) -> None:
