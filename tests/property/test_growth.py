@@ -1,12 +1,14 @@
 """Whole simulated brokers grow a topic, and each key's records stay in order (rules 85 to 87)."""
 
 import asyncio
+import logging
 from collections import defaultdict
 from itertools import product
 
 import pytest
 
 from millpond import TopicPartition
+from millpond._transport.consumer import parents
 from millpond.admin.scans import cursor_of
 from millpond.cli.last_records import last_records
 from millpond.errors import InvalidRecord, InvalidRequest, MillpondError
@@ -148,7 +150,12 @@ def test_a_child_gets_no_record_while_its_parent_has_not_responded():
     play(story, brokers=1, voters=1)
 
 
-def test_a_member_waits_until_another_has_committed_the_parent():
+def test_a_member_waits_until_another_has_committed_the_parent(caplog, monkeypatch):
+    monkeypatch.setattr(parents, "_log", logging.getLogger("member"))  # the simulation keeps the SDK's log
+
+    def warnings():
+        return [it.args for it in caplog.records if it.name == "member"]
+
     async def story(_world, client):
         rounds = await grown(client, 1, 2)
         options = {"group": "g", "commit": "manual"}
@@ -160,7 +167,11 @@ def test_a_member_waits_until_another_has_committed_the_parent():
                 records += polled
             assert await child.poll(timeout=5) == []
             described = await client.admin.describe_group("g")
-            assert [offset.waits_for for offset in described.offsets] == [None, 0]
+            cut = 3 * len(KEYS)
+            assert [(it.waits_for, it.waits_until) for it in described.offsets] == [(None, None), (0, cut)]
+            assert warnings() == []
+            assert await child.poll(timeout=2.5 * parents.STALL_SECONDS) == []
+            assert warnings() == [("t", 1, 0, cut, 0)]
             await parent.commit()
             while polled := await child.poll(timeout=2):
                 records += polled

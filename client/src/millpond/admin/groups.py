@@ -123,12 +123,15 @@ class GroupOffset:
     """The offsets of the records that the group skips."""
     waits_for: int | None = None
     """The partition whose records from before the topic grew have to be read first, if any."""
+    waits_until: int | None = None
+    """With `waits_for`: the offset up to which the group has to commit that partition."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON. The last five fields appear only if set."""
+        """Return the object that the command line prints as JSON. The last six fields appear only if set."""
         optional = ("held_up", "is_estimate", "failure", "skipped")
         unset = tuple(it for it in optional if not getattr(self, it))
-        return dict_of(self, without=unset if self.waits_for is not None else (*unset, "waits_for"))
+        no_wait = ("waits_for", "waits_until") if self.waits_for is None else ()
+        return dict_of(self, without=(*unset, *no_wait))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -225,13 +228,16 @@ class GroupAdmin:
         ids = {tuple(key): each for each, key in known.items()}
         behind = {(it.topic, it.partition): it.committed or 0 for it in offsets if it.lag_records}
 
-        def waits_for(offset: GroupOffset, topic_id: bytes) -> int | None:
-            unread = (
-                partition
+        def with_wait(offset: GroupOffset, topic_id: bytes) -> GroupOffset:
+            unread = [
+                (partition, cut)
                 for partition, cut in ancestors(topics[topic_id].growths, offset.partition)
                 if behind.get((offset.topic, partition), cut) < cut
-            )
-            return min(unread, default=None) if offset.lag_records else None
+            ]
+            if not unread or not offset.lag_records:
+                return offset
+            partition, cut = min(unread)
+            return replace(offset, waits_for=partition, waits_until=cut)
 
         return GroupDescription(
             group=group,
@@ -251,10 +257,9 @@ class GroupAdmin:
             ),
             offsets=tuple(
                 replace(
-                    it,
+                    with_wait(it, each[0]),
                     failure=failures.get(each),
                     skipped=tuple(sorted(skips.get(each, ()))),
-                    waits_for=waits_for(it, each[0]),
                 )
                 for it in offsets
                 for each in [ids[it.topic, it.partition]]

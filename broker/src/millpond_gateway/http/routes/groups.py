@@ -226,7 +226,7 @@ async def describe_group(gateway: Gateway, call: HttpCall) -> dict[str, Any]:
     """Describe a group: its members, and how far it is in each partition.
 
     A partition has `failure` if a member fails on one of its records, and `skipped` if the group skips any.
-    `waits_for` is the partition whose records from before a growth have to be read first.
+    After a growth, it waits until the group has committed the partition `waits_for` up to `waits_until`.
     """
     admin = await gateway.admin()
     return (await admin.describe_group(call.path.group, partial=call.query.partial)).as_dict()

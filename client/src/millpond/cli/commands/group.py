@@ -131,7 +131,8 @@ def describe(common: CommonOptions, group: str) -> None:
         if each.waits_for is not None:
             parent = f"{each.topic}-{each.waits_for}"
             print(
-                f"{each.topic}-{each.partition} waits for the records of {parent} from before the topic grew"
+                f"{each.topic}-{each.partition} waits until the group has committed {parent} up to offset"
+                f" {each.waits_until}, where the topic grew"
             )
         _print_failure_and_skips(group, each)
     if found.state == "paused":

@@ -107,7 +107,7 @@ function Details({ found }) {
     ${failing.length > FAILURES_MAX && html`<${Notice} tone="bad">In all, ${count(failing.length)} partitions are stuck.<//>`}
     ${failing.length === 0 && members.some((member) => member.stuck) && html`<${Notice} tone="bad">A member has not committed for a minute, and its lag is growing.<//>`}
     ${offline.length > 0 && html`<${Notice} tone="bad">The lag is unknown in ${plural(offline.length, "offline partition")}, such as ${nameOf(offline[0])}.<//>`}
-    ${waiting.length > 0 && html`<${Notice}>The topic has grown. ${nameOf(waiting[0])} waits for the earlier records of partition ${waiting[0].waits_for}${waiting.length > 1 ? `, and ${count(waiting.length - 1)} more wait likewise` : ""}.<//>`}
+    ${waiting.length > 0 && html`<${Notice}>The topic has grown. ${nameOf(waiting[0])} waits until the group has committed partition ${waiting[0].waits_for} up to offset ${waiting[0].waits_until}${waiting.length > 1 ? `, and ${count(waiting.length - 1)} more wait likewise` : ""}.<//>`}
     ${held && html`<${Notice} tone="warn">
       The open transaction ${held.held_up.transactional_id} is blocking the group from reading ${nameOf(held)} beyond offset ${count(held.held_up.offset)}.
     <//>`}
