@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections import defaultdict
 from itertools import product
 
 import pytest
@@ -19,30 +18,13 @@ from millpond_broker.core.metadata.commands import BeginGrowth
 from millpond_broker.core.metadata.growths import growths_of
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.queues.growth import Growth
+from tests.property.keyed_rounds import KEYS, by_key, read, send_round
 from tests.sim.cluster.script import play, state_of, within
 from tests.sim.cluster.sdk import SdkProcess
-
-KEYS = [b"key-%d" % number for number in range(24)]
-
-
-def by_key(records):
-    found = defaultdict(list)
-    for record in records:
-        found[record.key].append(int(record.value))
-    return dict(found)
 
 
 def counted(rounds):
     return {key: list(range(rounds)) for key in KEYS}
-
-
-async def read(client, topic="t", **options):
-    async with client.consumer(topic, **{"stop": "end"} | options) as consumer:
-        return [record async for record in consumer]
-
-
-async def send_round(producer, number, **options):
-    await producer.send_many("t", [b"%d" % number] * len(KEYS), keys=KEYS, **options)
 
 
 async def grown(client, *counts, each=3):

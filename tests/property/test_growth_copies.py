@@ -9,9 +9,9 @@ import pytest
 from millpond import TopicPartition, mirror
 from millpond.backup import back_up, restore
 from millpond.wire.partitioner import partition_for
-from tests.property.test_erased_standby import Site
-from tests.property.test_growth import KEYS, by_key, read, send_round
-from tests.property.test_losses import NEVER_SYNCED, end_of_file, lose_since
+from tests.property.keyed_rounds import KEYS, by_key, read, send_round
+from tests.property.losing import NEVER_SYNCED, end_of_file, lose_since
+from tests.property.standby_site import Site
 from tests.sim.cluster.script import play
 from tests.sim.mixed.admins import MemoryStore
 

@@ -17,10 +17,10 @@ from millpond.backup._copying import Copier
 from millpond.errors import OffsetOutOfRange, TransactionAborted
 from millpond.wire.records.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
+from tests.property.losing import NEVER_SYNCED, end_of_file, lose_since
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.admins import MemoryStore
 
-NEVER_SYNCED = {"flush": "interval", "flush_interval_ms": 3_600_000}
 JOBS = TopicPartition("jobs", 0)
 
 
@@ -42,20 +42,6 @@ async def send(client, name, count, **options):
     async with client.producer() as producer:
         await producer.send_many("jobs", values, **options)
     return values
-
-
-def end_of_file(world, topic="jobs"):
-    segment = replica(world, 1, topic).log._segments.last
-    return segment.path, segment.size_bytes
-
-
-async def lose_since(world, end):
-    """Kill the broker, and start it again with only so much of a log."""
-    host = world.hosts[1]
-    host.kill()
-    host.disk.cut(*end)
-    host.start()
-    await within(30, world.is_whole)
 
 
 async def restart(world):
