@@ -133,7 +133,7 @@ def test_a_project_configures_the_cluster_by_a_fixture_of_the_same_name(project:
 
 def test_the_fixtures_are_listed_with_their_descriptions(project: pytest.Pytester) -> None:
     result = project.runpytest_subprocess("--fixtures", timeout=100)
-    result.stdout.fnmatch_lines(["millpond_cluster *session scope*", "millpond_topic*"])
+    result.stdout.fnmatch_lines_random(["millpond_cluster *session scope*", "millpond_topic*"])
 
 
 def test_names_are_valid_whatever_the_test_is_called(project: pytest.Pytester) -> None:

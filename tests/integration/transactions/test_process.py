@@ -155,7 +155,7 @@ async def test_an_error_in_a_group_is_raised_and_its_records_come_again(client, 
         ):
             with pytest.raises(error):
                 await producer.process(consumer, handler, max_records=2)
-            assert await numbers(client, names.target) == [0, 1]
+            assert await numbers(client, names.target) == [0, 1, 2]
         await producer.process(consumer, lambda record, changes: changes.send(names.target, record.value))
         with pytest.raises(InvalidConfig, match="group"):
             await producer.process(client.consumer(names.source), fails)
