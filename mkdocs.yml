@@ -223,6 +223,7 @@ nav:
           - internals/protocol/README.md
           - internals/protocol/replication.md
           - internals/protocol/producers.md
+          - internals/protocol/growth.md
           - internals/protocol/transactions.md
           - internals/protocol/reading.md
           - internals/protocol/backups.md

@@ -105,14 +105,15 @@ def test_a_long_search_for_keys_continues_over_several_requests(monkeypatch):
         await asyncio.sleep(0.3)
 
     async def story(world, client):
-        await client.admin.create_topic("t", partitions=1)
+        await client.admin.create_topic("t", partitions=2)
         async with client.producer() as producer:
             for _ in range(12):
-                await producer.send("t", b"plain")
-            await producer.send("t", b"keyed", key=b"k")
+                await producer.send("t", b"plain", partition=0)
+            await producer.send("t", b"keyed", key=b"k", partition=0)
         monkeypatch.setattr("millpond_broker.replication.preloader.Preloader.wait", slow_disk)
         with pytest.raises(InvalidRequest):
-            await client.admin.alter_topic("t", partitions=2)
+            await client.admin.alter_topic("t", partitions=3)
+        assert len((await client.admin.alter_topic("t", partitions=4)).partitions) == 4
 
     play(story)
 

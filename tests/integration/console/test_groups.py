@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -58,7 +59,7 @@ def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, grou
     cells = rows(page).first.locator("td")
     expect(cells.nth(3)).to_have_text("5")
     expect(cells.nth(5)).to_have_text("3")
-    expect(cells.nth(6)).to_contain_text("2 h")
+    expect(cells.nth(6)).to_have_text(re.compile(r"[\d.]+ m?s"))  # since their arrival, not their timestamps
     expect(elements_from_markup(page)).to_have_count(0)
     console.check("group")
     tab(page, "Members").click()

@@ -336,7 +336,8 @@ GROUPS: Final = (
 
 
 async def _only_by_offsets(self: Any, partitions: list[Any]) -> set[Any]:
-    committed = await self._fetch_committed_offsets(partitions) or {}
+    offsets = await self._progress._fetch_offsets(partitions)
+    committed = {} if offsets is None else offsets.positions
     return {each for each, position in committed.items() if position.next_offset >= self.stops[each]}
 
 
