@@ -30,6 +30,7 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
 
     page.get_by_role("link", name="Partitions").click()
     page.get_by_role("button", name="Add partitions").click()
+    dialog.get_by_label("Total partitions").fill("3")  # not a multiple
     dialog.get_by_role("button", name="Add").click()
     expect(dialog.get_by_role("alert")).to_contain_text("Reorder keys")
     dialog.get_by_label("Reorder keys").check()
