@@ -276,7 +276,7 @@ GROUPS: Final = (
     Mutant(
         "what a cancelled task had in hand is committed",
         ("skipped",),
-        ((Assignment, "put_back", Assignment.finish_all),),
+        ((Assignment, "put_back", lambda self, finished_to=None: self.finish_all()),),
         scenario("groups", stays=0.5, stays_away=0.1, works_for=0.1),
     ),
     Mutant(
