@@ -25,6 +25,7 @@ from millpond._transport.gateways.writing import BatchWriter
 from millpond.errors import BrokerNotReady, ClusterUnavailable
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.cluster import tunnel_ends
 from millpond_broker.peers.control_messages import Failed, TunnelNotice
 from millpond_broker.rpc import metadata, server, tunnel
@@ -126,7 +127,7 @@ async def test_a_batch_without_an_answer_is_not_sent_on_a_stream_that_is_refused
             link = connection.link
             connection.link = lambda where: misled if where == 1 else link(where)
             with pytest.raises(ClusterUnavailable, match="another broker"):
-                await BatchWriter(connection).write(topic, 0, b"batch", "none")
+                await BatchWriter(connection).write(topic, 0, bytes(HEADER_BYTES), "none")
 
 
 async def test_each_watch_that_a_broker_ends_is_followed_by_a_new_connection(tmp_path, monkeypatch) -> None:

@@ -14,6 +14,7 @@ from millpond._transport.connection.http2 import session
 from millpond._transport.gateways import writing
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.wire.errors import Outcome
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.serving.produce import ProduceSession
 from tests.support.served_broker import serving
 from tests.support.waiting import WAIT_SECONDS, until
@@ -138,9 +139,9 @@ async def test_a_gateway_gives_a_silent_stream_up(path, monkeypatch):
     async with client_of(path) as client, asyncio.timeout(WAIT_SECONDS):
         writer, topic = writing.BatchWriter(client.connection), client.connection.view.topics["t"]
         with pytest.raises(MillpondError):
-            await writer.write(topic, 0, b"any answer will do", "all")
+            await writer.write(topic, 0, bytes(HEADER_BYTES), "all")  # any answer will do
         monkeypatch.setattr(writing, "PROBE_SECONDS", 0.02)
         path.fall_silent()
         with pytest.raises(BrokerNotReady, match="silent") as raised:
-            await writer.write(topic, 0, b"never arrives", "all")
+            await writer.write(topic, 0, bytes(HEADER_BYTES), "all")
         assert raised.value.outcome is Outcome.UNKNOWN
