@@ -267,6 +267,16 @@ async def reset_offsets(client):
     return await read(client, pattern="jobs.*", group="readers")
 
 
+@row("skip_record unskip_record", STORED - {"high dead"})
+async def skip_the_first_record_of_one_priority(client):
+    assert await read(client, pattern="jobs.*", group="readers") == STORED
+    for topic in ("jobs", "jobs.high"):
+        await client.admin.skip_record("readers", topic, partition=0, offset=0)
+    await client.admin.unskip_record("readers", "jobs", partition=0, offset=0)
+    await client.admin.reset_offsets("readers", "jobs", to="beginning")
+    return await read(client, pattern="jobs.*", group="readers")
+
+
 @row("", DELAYED)
 async def work_from_the_end(client):
     return await delivered(client, group="new", start="end")
