@@ -300,7 +300,7 @@ def test_every_queue_operation_and_setting_has_a_row():
         for name, call in inspect.getmembers(Admin, inspect.iscoroutinefunction)
         if not name.startswith("_") and {"topic", "group"} <= inspect.signature(call).parameters.keys()
     }
-    per_topic = {"history", "list_traces", "reset_offsets"}
+    per_topic = {"history", "list_traces", "reset_offsets", "skip_record", "unskip_record"}
     assert {*calls, *QUEUE_SETTINGS} - COVERED == per_topic
 
 

@@ -47,6 +47,7 @@ STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
     QueueSettings: {"seen_day since": "brokers set them"},
     Group: {
         "empty_since_ms epoch metadata_version is_balanced members patterns held revoked": "of members",
+        "follows_skips reset_id failures": "likewise: the successor's members join and report anew",
         "staged": "of open transactions, which a drain aborts",
     },
     Position: {"leader_epoch": "each cluster has its own"},
