@@ -38,5 +38,11 @@ def test_a_seed_that_fails_prints_the_command_that_runs_it_again(monkeypatch, ca
     (line,) = (line for line in capsys.readouterr().out.splitlines() if COMMAND in line)
 
     assert main(shlex.split(line.partition(COMMAND)[2])) == 1
-    options = {"hides_private": False, "is_calm": False, "has_new_calls": True, "has_sends": False}
+    options = {
+        "hides_private": False,
+        "has_free_threads": False,
+        "is_calm": False,
+        "has_new_calls": True,
+        "has_sends": False,
+    }
     assert runs == [(7, options)] * 2
