@@ -11,10 +11,11 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
-from freezegun import freeze_time
 
 from millpond import Json
 from millpond.tasks import App, current
+
+freeze_time = pytest.importorskip("freezegun").freeze_time  # other Python versions' environments lack it
 
 
 @dataclass

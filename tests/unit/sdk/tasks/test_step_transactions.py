@@ -1,20 +1,21 @@
 """A step must not leave its writes in a SQLAlchemy transaction that the body has begun."""
 
 import pytest
-import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from millpond.tasks import App, JobFailed, current
 
+sa = pytest.importorskip("sqlalchemy")  # the environments for other Python versions lack it
+orm = pytest.importorskip("sqlalchemy.orm")
 
-class Base(DeclarativeBase):
+
+class Base(orm.DeclarativeBase):
     pass
 
 
 class Row(Base):
     __tablename__ = "rows"
-    id: Mapped[int] = mapped_column(primary_key=True)
-    note: Mapped[str] = mapped_column(default="")
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    note: orm.Mapped[str] = orm.mapped_column(default="")
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ def assert_is_rejected(job):
     assert [step for step in job.info().steps if step.state == "done"] == []
 
 
-@pytest.mark.parametrize("begin", [Session.begin, count])
+@pytest.mark.parametrize("begin", [orm.Session.begin, count])
 @pytest.mark.parametrize(
     "write",
     [
@@ -60,7 +61,7 @@ def assert_is_rejected(job):
 def test_a_write_through_a_captured_session_fails_the_job(app, engine, begin, write):
     @app.task
     def body():
-        with Session(engine) as session:
+        with orm.Session(engine) as session:
             begin(session)
             current().step("write", lambda: write(session))
             session.commit()
@@ -85,7 +86,7 @@ def test_a_step_may_read_in_the_bodys_transaction_and_may_commit_it(app, engine,
 
         @app.task
         def body():
-            with Session(outer if is_joined else engine) as session:
+            with orm.Session(outer if is_joined else engine) as session:
                 session.get(Row, 1)
                 before = current().step("read", lambda: count(session))
                 current().step("write", lambda: insert(session) or session.commit())
