@@ -143,6 +143,10 @@ def test_a_rare_wild_body_with_sends_does_not_stop(seed):
     assert not report_of(seed, is_calm=False, has_sends=True).broken
 
 
+def test_a_branch_whose_argument_varies_does_not_send_again_behind_a_removed_call():
+    assert not report_of(16610163, is_calm=False, has_sends=True).broken
+
+
 def test_a_send_keeps_its_place_behind_a_cancelled_step_and_a_removed_one():
     assert not report_of(16600121, has_sends=True).broken
 

@@ -111,6 +111,8 @@ class Body(NamedTuple):
     """The nodes before which the body enqueues a job without an ID, each with the method that does."""
     varying: frozenset[str] = frozenset()
     """Those sends whose argument differs in each pass. Each goes to a task of its own."""
+    branches_vary: bool = False
+    """Whether each branch gets a new random argument in each pass. The job may then stop."""
     has_free_threads: bool = False
     """Whether the operating system orders its threads, and not the seed."""
 

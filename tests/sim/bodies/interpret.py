@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from uuid import uuid4
 
 from millpond.tasks import JobFailed
 from tests.sim.bodies.deploys import RENAMED
@@ -65,7 +66,7 @@ class Interpreter:
         outside.emitted.begin_pass()
         self._declare(self.deploy.places if self.deploy else (), "at the start")
 
-    async def run(self, nodes, view):
+    async def run(self, nodes, view, _argument=None):
         for node in nodes:
             self.outside.threads.switch()
             self.emit(f"before {node.name}")
@@ -332,16 +333,20 @@ class Interpreter:
             raise cancellation
 
     def _branches(self, node, view):
-        return [self.run(part, dict(view)) for part in node.parts]
+        return [self.run(part, dict(view), self._argument()) for part in node.parts]
+
+    def _argument(self):
+        return uuid4() if self.body.branches_vary else None
 
     async def gather(self, node, view):
         semaphore = asyncio.Semaphore(self.body.permits) if self.body.permits else nullcontext()
 
-        async def branch(part):
+        async def branch(part, _argument):
             async with semaphore:
                 return await self.run(part, dict(view))
 
-        self._join(node, view, await asyncio.gather(*map(branch, node.parts), return_exceptions=True))
+        branches = [branch(part, self._argument()) for part in node.parts]
+        self._join(node, view, await asyncio.gather(*branches, return_exceptions=True))
 
     async def first_error(self, node, view):
         """The other branches go on after an error."""

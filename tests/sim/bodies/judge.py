@@ -86,6 +86,10 @@ def _judge(body, seed, faults, expected, counts):
     counts["stops for undeclared changes"] += world.stops
     if outside.breaches:
         return outside.breaches[0]
+    if body.branches_vary:
+        counts[f"{info.state} with varying branches"] += 1
+        doubled = {name: times for name, times in outside.delivered.items() if times > 1}
+        return (SENT_ONCE, doubled) if doubled else None
     if not info.is_final:
         return ENDS, info.why
     counts["sends"] += len(outside.sent)
@@ -142,4 +146,8 @@ def report_of(
             broken = _judge(body, seed, faults, expected, counts)
         if broken:
             return Report(seed, (*broken, f"with the faults {faults!r}"), counts)
+    if body.is_async and body.varying:
+        faults = "stores" if is_calm else "any"
+        if broken := _judge(body._replace(branches_vary=True), seed, faults, None, counts):
+            return Report(seed, (*broken, "with varying branches"), counts)
     return Report(seed, (), counts)

@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import count
 from random import Random
+from uuid import uuid4
 
 import pytest
 
@@ -383,19 +384,21 @@ def test_a_send_keeps_its_place_if_a_deploy_removes_the_step_before_it(app, mill
     assert mailed == [0]
 
 
-def test_a_branch_does_not_send_again_after_the_undeclared_removal_of_a_step(
-    app, millpond_tasks, mail, mailed
-):
+@pytest.mark.parametrize("case", ["constant", "varying", "declared"])
+def test_a_branch_does_not_send_again_after_the_removal_of_a_step(app, millpond_tasks, mail, mailed, case):
     deployed = asyncio.Event()
 
-    async def notify():
+    async def notify(event):
         if not deployed.is_set():
             await current().astep("check", int)
+        elif case == "declared":
+            current().patched(old="check")
         await mail.aenqueue(1 + deployed.is_set())
 
     @app.task(retries=[1])
     async def order() -> None:
-        await asyncio.gather(notify())
+        await current().astep("charge", int)
+        await asyncio.gather(notify(None if case == "constant" else uuid4()))
         deployed.set()
         raise OSError
 

@@ -119,6 +119,9 @@ class Branch(Protocol):
     def marks_at_locks(self) -> set[int]:
         """Return the `lineage` marks of the branches that wait at a lock or a queue."""
 
+    def running_marks(self) -> set[int]:
+        """Return the `lineage` marks of the branches that have not ended."""
+
     def offset_ms(self) -> int:
         """Return how long ago the pass made its first call on this event loop; 0 in a thread."""
 

@@ -143,6 +143,10 @@ def marks_at_locks(job: object) -> list[tuple[int, ...]]:
     return [marks_of(_context_of(task)) for task, at in places.items() if at & _LOCKS and not at & _JOINS]
 
 
+def running_marks(job: object) -> set[int]:
+    return {mark for task in tasks_of(job) for mark in marks_of(_context_of(task))}
+
+
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:
     """Whether a task has ended with an exception that no code has got yet."""
     # asyncio clears this flag when the exception is retrieved.

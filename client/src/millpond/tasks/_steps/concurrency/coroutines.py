@@ -298,6 +298,9 @@ class TaskBranch:
     def marks_at_locks(self) -> set[int]:
         return set[int]().union(*branches.marks_at_locks(self._on_loop.job))
 
+    def running_marks(self) -> set[int]:
+        return branches.running_marks(self._on_loop.job)
+
     # --- timeouts of the event loop ---------------------------------------------------------------------
 
     def begin_call(self, name: str) -> None:

@@ -88,6 +88,9 @@ class ThreadBranch:
     def marks_at_locks(self) -> set[int]:
         return set()
 
+    def running_marks(self) -> set[int]:
+        return set()
+
     def offset_ms(self) -> int:
         return 0
 

@@ -73,7 +73,8 @@ async def prepare_send(call: StepCall, note: Note) -> None:
             _stop(stepper, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
         may_skip_calls = stepper.path.has_removals or stepper.skipped(position) is not None
         later = stepper.path.uncalled_turns(position) if may_skip_calls else []
-        may_be_repeat = partial(sends.may_replace_stored, note, later, stepper.path.delayed_branches)
+        delayed = stepper.path.delayed_branches
+        may_be_repeat = partial(sends.may_replace_stored, note, later, delayed, call.branch.running_marks)
         await _let_others_send(stepper, call.branch, may_be_repeat, lambda: bool(sends.held))
         if may_be_repeat():
             _stop(stepper, note, "an earlier pass has made sends with other arguments in its place")

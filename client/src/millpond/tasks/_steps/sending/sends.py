@@ -284,17 +284,21 @@ class Sends:
     def is_new(self, note: Note) -> bool:
         return note.id not in self._stored_ids
 
-    def may_replace_stored(self, note: Note, later_positions: list[int], delayed_branches: set[int]) -> bool:
-        """Whether an earlier pass has sent something else to the same target at the same place, or from the
-        same branch at one of the `later_positions`, which a removed step would make the same place. The sends
-        of other branches do not count if an added call has delayed those.
+    def may_replace_stored(
+        self, note: Note, later_positions: list[int], delayed: set[int], running: Callable[[], set[int]]
+    ) -> bool:
+        """Whether an earlier pass has sent something else to the same target at the same position, or at one
+        of the `later_positions`, which a removed step would make the same.
+
+        The sends of another branch do not count if an added call has `delayed` it, nor its later ones while
+        it is `running`. Other marks alone do not prove another branch, since its arguments may vary.
         """
-        others = delayed_branches.difference(note.marks)
         with self._lock:
-            later = (it for at in later_positions for it in self._unclaimed_at[note.target, at].values())
             unmatched = [*self._unclaimed_at[note.target, note.position].values()]
-            unmatched += (it for it in later if it.marks == note.marks)
-            return any(others.isdisjoint(it.marks) for it in unmatched)
+            later = [it for at in later_positions for it in self._unclaimed_at[note.target, at].values()]
+        if later:
+            unmatched += _without_branches(later, running().difference(note.marks))
+        return bool(_without_branches(unmatched, delayed.difference(note.marks)))
 
     def store(self, note: Note) -> None:
         """Let the next write store a note, if the job has steps."""
@@ -359,3 +363,7 @@ class Sends:
 def _values(history: JobHistory, prefix: str) -> list[Raw]:
     calls = list(history.calls.items())
     return [value for name, values in calls if name.startswith(prefix) for value in values.values()]
+
+
+def _without_branches(notes: list[Note], marks: set[int]) -> list[Note]:
+    return [note for note in notes if marks.isdisjoint(note.marks)]
