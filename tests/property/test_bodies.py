@@ -147,6 +147,10 @@ def test_a_branch_whose_argument_varies_does_not_send_again_behind_a_removed_cal
     assert not report_of(16610163, is_calm=False, has_sends=True).broken
 
 
+def test_a_send_keeps_its_place_behind_a_removed_step_that_follows_threads():
+    assert not report_of(16620080, has_sends=True).broken
+
+
 def test_a_send_keeps_its_place_behind_a_cancelled_step_and_a_removed_one():
     assert not report_of(16600121, has_sends=True).broken
 

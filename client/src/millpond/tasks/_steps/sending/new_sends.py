@@ -30,7 +30,9 @@ def match_by_place(stepper: Stepper, place: Place, note: Note, thread: Branch | 
     sends = stepper.environment.sends
     if sends.is_new(note):
         path = stepper.path
-        former = path.former_positions(place.position, place.marks)
+        # The outcomes of the body's threads do not move the body on, so their calls may precede its own.
+        foreign = stepper.rules.called if thread is None else ()
+        former = path.former_positions(place.position, place.marks, foreign)
         if thread is not None and sends.sole_unmatched(note, former):
             _hold(stepper, thread, note, former)
         elif thread is not None and path.has_removals:  # other threads' calls may lie among the removed ones
