@@ -151,6 +151,10 @@ def test_a_send_keeps_its_place_behind_a_removed_step_that_follows_threads():
     assert not report_of(16620080, has_sends=True).broken
 
 
+def test_the_wait_of_a_send_is_not_taken_for_a_sleep_of_the_body():
+    assert not report_of(16630091, has_sends=True).broken
+
+
 def test_a_send_keeps_its_place_behind_a_cancelled_step_and_a_removed_one():
     assert not report_of(16600121, has_sends=True).broken
 

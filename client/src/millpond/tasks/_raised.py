@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakSet
@@ -158,3 +160,22 @@ def leaves_of(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [leaf for member in error.exceptions for leaf in leaves_of(member)]
     return [error]
+
+
+calling_job: Final[ContextVar[object]] = ContextVar("millpond_call", default=None)
+"""The job whose step or send is under way in this context. Timers that are set meanwhile are not
+its body's.
+"""
+
+
+@contextmanager
+def sending() -> Iterator[None]:
+    """Keep the timers of a send out of the job's history. A replay skips the send, and would fire one of the
+    body's timers in their place (rule J11).
+    """
+    outer_job = calling_job.get()
+    calling_job.set(running_job.get())
+    try:
+        yield
+    finally:
+        calling_job.set(outer_job)  # not `reset`, since the collector may close a send in another context

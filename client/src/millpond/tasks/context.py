@@ -36,6 +36,7 @@ from millpond.tasks._raised import (
     running_branch,
     running_job,
     running_step,
+    sending,
 )
 from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.describing import member_ids
@@ -355,7 +356,8 @@ class Current(StepCalls):
         sends = self._sent()
         if sends.rules is not None and note.answer is None:
             stepper = self._stepper()
-            await prepare_send(StepCall(self, stepper, self._task_branch(stepper), "", "step"), note)
+            with sending():
+                await prepare_send(StepCall(self, stepper, self._task_branch(stepper), "", "step"), note)
         return sends.once_for(note)
 
     def _named_send(self, what: tuple[str, ...]) -> Once:

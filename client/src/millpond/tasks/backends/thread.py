@@ -25,6 +25,7 @@ from millpond._platform.background import Tasks
 from millpond._platform.system import at_fork
 from millpond._runtime import at_exit  # noqa: F401 - its exit handler has to run after the one below
 from millpond._runtime.loop_thread import LoopThread
+from millpond.tasks._raised import sending
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks.backends.base import Backend
 from millpond.tasks.session import AppSession, Work
@@ -267,7 +268,8 @@ class ThreadSession(AppSession):
     async def aenqueue(self, call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:
             if (fast := self._fast_send(connection, call)) is not None:
-                await fast.arun()
+                with sending():
+                    await fast.arun()
                 if fast.finish() is not None:
                     return Enqueued(call.id, is_new=True)
                 work = _rest_of(call, fast, work)

@@ -17,13 +17,13 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from millpond.tasks._raised import running_job
+from millpond.tasks._raised import calling_job, running_job
 from millpond.tasks._steps.replay.lineage import start_marked
 
 T = TypeVar("T")
@@ -44,8 +44,6 @@ _UNSEEN: Final = (
 _TIMEOUTS: Final = ("_on_timeout", "_handle_timeout", "_release_waiter", "_timeout", "cancel")
 """The callbacks of the timeouts of asyncio and anyio, and of `call_later(seconds, task.cancel)`."""
 _log: Final = logging.getLogger("millpond")
-_calling_job: Final[ContextVar[object]] = ContextVar("millpond_call", default=None)
-"""The job whose call of a step is under way in this context."""
 
 
 class Timer:
@@ -151,7 +149,7 @@ class Timers:
 
     def end_body(self) -> None:
         """Note that further timers of this task are not the body's. Those of its branches still are."""
-        _calling_job.set(self.job)
+        calling_job.set(self.job)
 
     def add(self, timer: Timer, handle: asyncio.TimerHandle) -> asyncio.TimerHandle:
         timer.handle = handle
@@ -176,12 +174,12 @@ class Timers:
     def begin_call(self) -> object:
         """Note the start of a call, whose timers are not the body's. Returns the argument for `end_call`."""
         self.begun_calls += 1
-        outer_job = _calling_job.get()
-        _calling_job.set(self.job)
+        outer_job = calling_job.get()
+        calling_job.set(self.job)
         return outer_job
 
     def end_call(self, outer_job: object) -> None:
-        _calling_job.set(outer_job)  # not `reset`, since the collector may close a call in another context
+        calling_job.set(outer_job)  # not `reset`, since the collector may close a call in another context
         self.ended_calls += 1
 
     def note_due(self, timer: Timer) -> None:
@@ -239,8 +237,8 @@ def _wrap(loop: Any) -> _WrappedLoop:
         job = running_job.get() if context is None else context.get(running_job)
         if job is None:
             return None
-        calling_job = _calling_job.get() if context is None else context.get(_calling_job)
-        return None if calling_job is job else wrapped.passes.get(id(job))
+        caller = calling_job.get() if context is None else context.get(calling_job)
+        return None if caller is job else wrapped.passes.get(id(job))
 
     def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         timers = timers_for(context)
