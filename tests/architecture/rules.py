@@ -321,6 +321,7 @@ FENCES: Final = (
             "millpond_broker.core.metadata.snapshot",
             "millpond._serde.exact_decimals",
             "millpond._serde.older_records",
+            "millpond._serde.open_json",
             "millpond._core.tables.stored_values",
             "millpond._serde.type_tags",
             "millpond._serde.typed_json",

@@ -20,7 +20,11 @@ from enum import Enum
 from keyword import iskeyword
 from typing import Any, Final
 
+from millpond._serde.core_schemas import schema_nodes
 from millpond.wire.time_subclasses import TIME_CLASSES
+
+PlainTest = Callable[[Any, list[object] | None], object]
+"""Takes a value, and optionally a list to which it adds the Pydantic models that have unset fields."""
 
 _NEVER: Final = "False"
 _REPLACING: Final = "(x := "
@@ -90,12 +94,12 @@ class PlainTests:
         value, which may be too deep for a reader, is not plain.
         """
 
-    def compile(self, condition: str) -> Callable[[Any], object]:
+    def compile(self, condition: str) -> PlainTest:
         """Return a function that returns what msgspec is to write for a plain value, and otherwise None.
 
         It raises KeyError or AttributeError for a missing field.
         """
-        test: Callable[[Any], object] = self._globals[self._define([*self._body(condition), "return x"])]
+        test: PlainTest = self._globals[self._define([*self._body(condition), "return x"])]
         return test
 
     def of_pydantic(self, schema: Any) -> str:
@@ -156,16 +160,16 @@ class PlainTests:
 
     def _list(self, item: str) -> str:
         if _REPLACING not in item:
-            return f"type(x) is list and {self._all(item)}(x)"
+            return f"type(x) is list and {self._all(item)}(x, incomplete)"
         loop = _loop("x in x", [*self._body(item), "items.append(x)"])
         return f"type(x) is list and {self._replace(['items = []', *loop, 'return items'])}"
 
     def _dict(self, key: str, value: str) -> str:
         if key != _SCALARS["str"]:
             return _NEVER
-        has_string_keys = f"type(x) is dict and {self._all(key)}(x)"
+        has_string_keys = f"type(x) is dict and {self._all(key)}(x, incomplete)"
         if _REPLACING not in value:
-            return f"{has_string_keys} and {self._all(value)}(x.values())"
+            return f"{has_string_keys} and {self._all(value)}(x.values(), incomplete)"
         loop = _loop("key, x in x.items()", [*self._body(value), "items[key] = x"])
         return f"{has_string_keys} and {self._replace(['items = {}', *loop, 'return items'])}"
 
@@ -187,8 +191,10 @@ class PlainTests:
         fields = schema["schema"]["fields"]
         written = [field.get("serialization_alias", name) for name, field in fields.items()]
         has_aliases = written != list(fields)
+        all_are_set = f"{self._name(frozenset(fields))} <= x.__pydantic_fields_set__"
         body = [
             _require(f"type(x) is {self._name(schema['cls'])} and x.__pydantic_extra__ is None"),
+            f"if incomplete is not None and not {all_are_set}: incomplete.append(x)",
             "fields = x.__dict__",
             # Pydantic writes the fields in the order of `__dict__`.
             _require(
@@ -221,7 +227,7 @@ class PlainTests:
         for field in fields:
             body += [f"x = value.{field.name}", _require(self.of_msgspec(field.type))]
         body.append("x = value")
-        condition = self._define([*body, "return True"]) + "(x)"
+        condition = self._define([*body, "return True"]) + "(x, incomplete)"
         self._bodies[condition] = body
         return condition
 
@@ -231,12 +237,12 @@ class PlainTests:
 
     def _replace(self, body: list[str]) -> str:
         """Return a condition that replaces `x` by what the statements return, and is false for None."""
-        return f"{_REPLACING}{self._define(body)}(x)) is not None"
+        return f"{_REPLACING}{self._define(body)}(x, incomplete)) is not None"
 
     def _define(self, body: list[str]) -> str:
-        """Define a function of `x`, and return its name."""
+        """Define a function with the parameters of a `PlainTest`, and return its name."""
         name = self._name(None)
-        source = "\n    ".join((f"def {name}(x):", *body))
+        source = "\n    ".join((f"def {name}(x, incomplete):", *body))
         exec(source, self._globals)  # noqa: S102 - a type contributes only numbers, and quoted or checked names
         return name
 
@@ -268,6 +274,19 @@ def _bounded(condition: str, constraints: Mapping[str, Any]) -> str:
             return _NEVER
         condition += f" and {_BOUNDS[name]} {bound!r}"
     return condition
+
+
+def is_declarative(core_schema: Any) -> bool:
+    """Whether a Pydantic core schema has no validator, no union, and no model that accepts unknown fields."""
+    return all(map(_is_declarative_node, schema_nodes(core_schema)))
+
+
+def _is_declarative_node(node: dict[str, Any]) -> bool:
+    if not (node["type"] in (*_SCALARS, *_KNOWN_KEYS, "any") and _is_known(node)):
+        return False
+    if node["type"] == "model":
+        return _is_plain_model(node) and node.get("config", {}).get("extra_fields_behavior") != "ignore"
+    return node.get("keys_schema", {}).get("type") in (None, "str", "any")  # converted keys may collide
 
 
 def _is_known(schema: Any) -> bool:

@@ -48,7 +48,7 @@ from millpond._serde.models import (
 )
 from millpond._serde.nested_times import with_plain_times
 from millpond._serde.pairs import read_back
-from millpond._serde.plain_values import PlainTests
+from millpond._serde.plain_values import PlainTest, PlainTests, is_declarative
 from millpond._serde.sql_models import validate_tables
 from millpond._serde.strings import is_string_like, is_url, plain_string
 from millpond._serde.unknown_fields import Matters, unknown_field, unless_accepted
@@ -116,6 +116,8 @@ class Json(Generic[T]):
     def __init__(self, annotation: Any, *, ignore_tags: bool = False) -> None:
         import msgspec  # noqa: PLC0415 - most programs never need it
 
+        from millpond._serde.open_json import open_encoder  # noqa: PLC0415 - it imports msgspec
+
         self._annotation = annotation
         self._ignores_tags = ignore_tags
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
@@ -123,7 +125,8 @@ class Json(Generic[T]):
         hook = _encode_exactly if self._rejects_changes else encode_for_job
         self._dump_plain = msgspec.json.Encoder(enc_hook=hook).encode
         """Like `_dump`, for a result of `_as_plain`."""
-        self._load: Callable[[bytes], T]
+        self._encode_open = open_encoder(annotation)
+        self._load: Callable[..., T]
         """Decodes what `_dump` writes."""
         self._is_simple = True
         """Whether `_load` also decodes what others have written."""
@@ -152,9 +155,19 @@ class Json(Generic[T]):
     @cached_property
     def _read(self) -> Callable[[bytes], T]:
         """Decodes what anyone has written, without looking at a tag."""
+        return self._with_exact_decimals(self._load if self._is_simple else self._read_either_form)
+
+    @cached_property
+    def _read_known_fields(self) -> Callable[[bytes], T] | None:
+        """As `_read`, but Pydantic rejects unknown fields. None if that could have any other effect."""
+        is_simple_model = self._is_simple and is_pydantic(self._annotation)
+        if not (is_simple_model and is_declarative(_adapter(self._annotation).core_schema)):
+            return None
+        return self._with_exact_decimals(partial(self._load, extra="forbid"))
+
+    def _with_exact_decimals(self, read: Callable[[bytes], T]) -> Callable[[bytes], T]:
         from millpond._serde.exact_decimals import with_exact_decimals  # noqa: PLC0415 - it imports msgspec
 
-        read = self._load if self._is_simple else self._read_either_form
         pattern = self._contents.rounded_numbers
         return read if pattern is None else with_exact_decimals(read, pattern)
 
@@ -204,19 +217,24 @@ class Json(Generic[T]):
             InvalidRecord: The value does not match the annotation, or is rejected as above. The error names
                 the field, and shows what was sent and what would arrive.
         """
+        if self._encode_open and (data := self._encode_open(value)) and not _is_key_with_array(data, ctx):
+            return data
         return self._encode_plain(value) or self._round_trip(value, ctx)[0]
 
-    def _encode_plain(self, value: T) -> bytes | None:
-        """Return the JSON of a value that a reader is certain to get back, or else None."""
+    def _encode_plain(self, value: T, incomplete: list[object] | None = None) -> bytes | None:
+        """Return the JSON of a value that a reader is certain to get back, or else None.
+
+        The Pydantic models in it that have unset fields are added to `incomplete`.
+        """
         try:
-            if (plain := self._as_plain(value)) is not None:
+            if (plain := self._as_plain(value, incomplete)) is not None:
                 return self._dump_plain(plain)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
         return None
 
     @cached_property
-    def _as_plain(self) -> Callable[[Any], object]:
+    def _as_plain(self) -> PlainTest:
         """Returns what `_dump_plain` is to write, or None for a value that has to be read back."""
         # A class's test is shared, because some callers create a converter for each value.
         build = _shared_plain_test if isinstance(self._annotation, type) else _new_plain_test
@@ -260,7 +278,7 @@ class Json(Generic[T]):
                 and (older := self._read_older(data)[0]) is not None
             ):
                 compare(older, read, [other_bytes])
-            if b"[" in data and getattr(ctx, "field", None) == "key":
+            if _is_key_with_array(data, ctx):
                 check_no_set(value)
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             reason = str(error)
@@ -485,6 +503,11 @@ def is_native(converter: Json[Any], value: object) -> bool:
 
 def decode_strictly(converter: Json[T], data: bytes) -> T:
     """As `converter.decode`, but also raise ValueError for a field that the annotation does not have."""
+    if (read := converter._read_known_fields) and data.find(_QUOTED_TAG) < 0:  # noqa: SLF001 - not for users
+        try:
+            return read(data)
+        except (ValueError, TypeError):
+            pass  # the search below decides; also, Pydantic has the option only from 2.12 on
     value = converter.decode(data)
     has_parts = data.startswith((b"{", b"["))
     if has_parts and (path := converter._dropped_field(data, value, unless_accepted)):  # noqa: SLF001 - not for users
@@ -569,6 +592,11 @@ def _has_hook(kind: object) -> bool:
     return kind is object or is_pydantic(kind) or is_numpy(kind) or stands_for_base(kind)
 
 
+def _is_key_with_array(data: bytes, ctx: object) -> bool:
+    """Whether this is the JSON of a key that may hold a set."""
+    return getattr(ctx, "field", None) == "key" and b"[" in data
+
+
 def _are_equal(read: object, sent: object) -> bool:
     try:
         return bool(read == sent)
@@ -594,7 +622,7 @@ def _rivals_of_model(model: type) -> Rivals:
     return rivals_in(_adapter(model).core_schema)
 
 
-def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> Callable[[Any], object]:
+def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> PlainTest:
     import msgspec.inspect  # noqa: PLC0415 - as above
 
     tests = PlainTests(lambda kind: _adapter(kind).core_schema if is_pydantic(kind) else None)

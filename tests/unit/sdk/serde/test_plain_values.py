@@ -36,7 +36,7 @@ def test_encoding_has_the_same_outcome_as_the_full_round_trip():
         except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a Pydantic model
             continue
         reading_back = Json(annotation)
-        reading_back._as_plain = lambda _: None
+        reading_back._as_plain = lambda *_: None
         for value in values:
             outcomes.append(outcome(converter.encode, value))
             assert outcomes[-1] == outcome(reading_back.encode, value), f"seed {seed}"

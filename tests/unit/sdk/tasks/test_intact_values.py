@@ -16,7 +16,7 @@ from millpond._serde.typed_json import TaskJson
 from millpond.errors import InvalidRecord
 from millpond.tasks._values import storing
 from millpond.tasks._values.classes import Unstorable
-from tests.support.builders.values import CAT, LEAVES, Size, draw
+from tests.support.builders.values import CAT, LEAVES, Cat, Size, draw
 
 
 class Line(pydantic.BaseModel):
@@ -29,6 +29,7 @@ MORE_LEAVES: list[tuple[Any, list[Any]]] = [
     (Line, [Line(price=1), Line(price=1, note=None), Line.model_construct(price=Decimal(-1))]),
     (datetime, [ZONED - timedelta(days=1), ZONED, ZONED.replace(fold=1)]),
     (Any, [{"a": [1, 1.0, True]}, (1,), Decimal(1), ZONED, Size.SMALL, Line(price=1), {"cat": CAT}]),
+    (Cat, [Cat.model_construct({"age"}, name="a"), Cat.model_construct(set(), name="a")]),
     (dict[int, str], [{1: "a"}]),
     (tuple[Line, float], [(Line(price=1), 1.0), (Line(price=1), 1)]),
 ]
@@ -59,7 +60,7 @@ def test_a_value_gets_the_same_json_and_shape_as_from_the_full_comparison(monkey
         except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a Pydantic model
             continue
         found = [outcomes(value, quick) for value in values]
-        full._as_plain = lambda _: None
+        full._as_plain = lambda *_: None
         with monkeypatch.context() as patch:
             patch.setattr(storing, "shape_of_intact", Mock(side_effect=storing.NotIntact))
             assert found == [outcomes(value, full) for value in values], f"seed {seed}"

@@ -43,9 +43,9 @@ def shape_of_intact(sent: Any, read: Any) -> Shape | None:
     if _is_model(kind):
         if sent.__pydantic_extra__ or read.__pydantic_extra__:
             raise NotIntact
-        unset = sent.__dict__.keys() - sent.__pydantic_fields_set__
+        unset = _unset_fields(sent)
         parts = _of_fields(sent.__dict__, read.__dict__)
-        return Shape(parts=parts, unset=tuple(sorted(unset))) if parts or unset else None
+        return Shape(parts=parts, unset=unset) if parts or unset else None
     if kind is dict:
         if [*sent] != [*read] or not {*map(type, sent), *map(type, read)} <= {str}:
             raise NotIntact
@@ -58,6 +58,20 @@ def shape_of_intact(sent: Any, read: Any) -> Shape | None:
         raise NotIntact
     has_named_zone = is_datetime and isinstance(sent.tzinfo, ZoneInfo)
     return Shape(detail=sent.tzinfo.key or "") if has_named_zone else None
+
+
+def shape_of_plain(value: Any, incomplete: list[object]) -> Shape | None:
+    """Return the shape of a value that needs no read-back, and so has no named time zone. `incomplete` lists
+    its models that have unset fields.
+    """
+    if len(incomplete) == 1 and incomplete[0] is value:
+        return Shape(unset=_unset_fields(value))
+    return shape_of_intact(value, value) if incomplete else None
+
+
+def _unset_fields(model: Any) -> tuple[str, ...]:
+    unset = model.__dict__.keys() - model.__pydantic_fields_set__
+    return tuple(sorted(unset)) if unset else ()
 
 
 def _of_fields(sent: dict[str, Any], read: dict[str, Any]) -> dict[str, Shape]:

@@ -51,7 +51,7 @@ from millpond.tasks._values.classes import (
     type_name,
 )
 from millpond.tasks._values.frames import FRAME, check_parts, frame_parts, is_frame
-from millpond.tasks._values.intact import NotIntact, shape_of_intact
+from millpond.tasks._values.intact import NotIntact, shape_of_intact, shape_of_plain
 from millpond.tasks._values.restoring import arrives_as, converted, own_value, received_value, restored_value
 from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, type_names
 from millpond.tasks._values.subclasses import PERIOD, note_of
@@ -107,9 +107,9 @@ class _Written(Struct):
 
 def _write(value: object, converter: Json[Any], *, keeps_floats: bool) -> _Written:
     """Raises InvalidRecord."""
-    if data := converter._encode_plain(value):  # noqa: SLF001 - not for users
-        shape = shape_of_intact(value, value) if has_part(converter, OPEN) else None
-        return _Written(data, value, shape=shape)
+    incomplete: list[object] = []
+    if data := converter._encode_plain(value, incomplete):  # noqa: SLF001 - not for users
+        return _Written(data, value, shape=shape_of_plain(value, incomplete))
     data, read, is_equal = converter._round_trip(value, keeps_floats=keeps_floats)  # noqa: SLF001 - as above
     if is_equal and (type(read) is type(value) in SCALARS or _is_same_json(value, read)):
         return _Written(data, read)
