@@ -164,8 +164,8 @@ class Client(Delivering):
             compression: The codec for each batch: `"gzip"`, `"lz4"` or `"zstd"`. `None` or `"none"` disables
                 compression.
             linger: Seconds that a batch waits for more records; must be less than `delivery_timeout`. With
-                `None`, a batch waits only while earlier batches are in flight, or for 5 ms in a busy
-                synchronous producer.
+                `None`, a batch waits while earlier batches are in flight, for 5 ms in a busy synchronous
+                producer, and for up to 50 ms while the program sends without a pause.
             batch_bytes: The maximum size of a batch. With `None`, it is 256 KiB, and grows to 768 KiB as
                 the producer's throughput rises above 4 MB/s.
             buffer_bytes: The maximum total size of unacknowledged records. When the buffer is full, sends

@@ -199,5 +199,24 @@ def orphan():
     os._exit(0)
 
 
+def in_a_tick():
+    def refuse(send):
+        with suppress(ForkedClient):
+            send()
+            raise AssertionError("the child has buffered a record that nobody sends")
+
+    async def main():
+        async with millpond.connect() as client, client.producer() as producer:
+            topic = producer.topic(TOPIC)
+            await topic.send(b"first")
+            for _ in range(3):  # reserves room for further records
+                topic.send_nowait(b"parent")
+            in_child(refuse, lambda: topic.send_nowait(b"child"))
+            in_child(refuse, lambda: topic.enqueue(b"child").send(None))
+            in_child(refuse, lambda: producer.enqueue(TOPIC, b"child").send(None))
+
+    asyncio.run(main())
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]]()

@@ -52,6 +52,10 @@ def test_a_child_of_an_event_loop_has_every_kind_of_call_and_stream(run):
     assert run("everything") == (0, "")
 
 
+def test_a_child_cannot_add_to_a_batch_that_its_parent_is_filling(run):
+    assert run("in_a_tick") == (0, "")
+
+
 def test_children_deliver_at_an_ordinary_exit_and_leave_the_parent_alone(run):
     assert run("ordinary_exits") == (0, "")
 

@@ -25,6 +25,8 @@ forks = 0
 """The number of forks between the first process and this one."""
 connections: WeakSet[Any] = WeakSet()
 """The open connections of this process. A forked child cannot use them."""
+buffers: WeakSet[Any] = WeakSet()
+"""The accumulators of producers. A send that finds room reserved checks nothing, so a fork releases that."""
 has_used_grpc = False
 """Whether gRPC's core has run in this process, or in one from which it was forked."""
 is_grpc_usable = True
@@ -84,6 +86,8 @@ def _after_fork() -> None:
         # parent shares.
         system.never_free(list(connections))
     connections.clear()
+    for buffer in buffers:
+        buffer.release_reservations()
 
 
 system.at_fork(after_in_child=_after_fork)

@@ -1,5 +1,6 @@
-"""When a sending thread wakes the producer's event loop. The loop and the clock are fakes."""
+"""When the tick of a busy thread or task ends. The loop and the clocks are fakes."""
 
+import threading
 from contextlib import suppress
 from unittest.mock import Mock
 
@@ -8,7 +9,7 @@ import pytest
 import millpond
 import millpond.sync
 from millpond._transport.producer.delivery import settled
-from millpond._transport.producer.pipeline import LONG_TICK_SECONDS
+from millpond._transport.producer.pipeline import FILL_SECONDS, LONG_TICK_SECONDS, YIELD_SECONDS
 from millpond.errors import BufferFull, DeliveryTimeout
 from tests.unit.sdk.core.producer.produce_world import TOPIC, World
 
@@ -29,12 +30,26 @@ class Loop:
     def call_soon_threadsafe(self, *call):
         self.call_at(self.now, *call)
 
+    call_soon = call_soon_threadsafe
+
+    def run_once(self):
+        calls, self._calls = self._calls, []
+        for _, (function, *arguments) in calls:
+            function(*arguments)
+
     def run(self, seconds=0.0):
         self.now += seconds
         while due := next((each for each in self._calls if each[0] <= self.now), None):
             self._calls.remove(due)
             function, *arguments = due[1]
             function(*arguments)
+
+
+@pytest.fixture(autouse=True)
+def cpu(monkeypatch):
+    """The CPU time of the process, which stands still unless a test moves it."""
+    monkeypatch.setattr("time.process_time", clock := Mock(return_value=0.0))
+    return clock
 
 
 class Program:
@@ -44,8 +59,8 @@ class Program:
         self.loop = Loop()
         connection = Mock(loop=self.loop, view=World(0).view, closed=False, telemetry=Mock(tracer=None))
         inner = millpond.Producer(connection, **options)
-        self.pipeline = inner._pipeline
-        self.wake = Mock(side_effect=self.pipeline.accumulator.end_tick)
+        self.inner, self.pipeline = inner, inner._pipeline
+        self.wake = Mock()
         self.pipeline._loop = self.loop
         self.pipeline._streams = Mock(wake=self.wake)
         thread = Mock(forked=False, wait=Mock(return_value=False))
@@ -63,6 +78,10 @@ class Program:
     def wakes(self, after_s=0.0):
         self.loop.run(after_s)
         return self.wake.call_count
+
+    @property
+    def is_filling(self):
+        return self.pipeline.accumulator.fill_s > 0
 
 
 def test_a_busy_thread_wakes_the_loop_once_per_long_tick():
@@ -131,3 +150,77 @@ def test_each_record_of_a_long_tick_has_the_time_of_its_send(monkeypatch):
         delivery = program.send()
     assert program.wakes() == 0
     assert delivery._batch.records().timestamps[-3:] == [1000, 1002, 1004]
+
+
+def work(program, cpu, records=100):
+    """Let the thread send for the time of a long tick, without a pause."""
+    delivery = program.send(records)
+    cpu.return_value += LONG_TICK_SECONDS
+    program.loop.run(LONG_TICK_SECONDS + 1e-6)
+    return delivery
+
+
+def test_a_thread_that_does_not_pause_fills_its_batches_for_a_limited_time(cpu):
+    program = Program()
+    for _ in range(round(FILL_SECONDS / LONG_TICK_SECONDS) - 1):
+        work(program, cpu)
+        assert program.is_filling
+    work(program, cpu)
+    assert not program.is_filling
+
+
+@pytest.mark.parametrize("ending", ["a pause", "other work", "a wait"])
+def test_a_thread_stops_filling_its_batches_at(ending, cpu):
+    program = Program()
+    delivery = work(program, cpu)
+    assert program.is_filling
+    if ending == "a pause":
+        program.send(100)
+        program.loop.run(LONG_TICK_SECONDS)
+    elif ending == "other work":
+        work(program, cpu, records=1)
+    else:
+        with pytest.raises(DeliveryTimeout):
+            delivery.result(1)
+        program.loop.run()
+    assert not program.is_filling
+
+
+def send_until_yield(program):
+    """Let a task send until `enqueue` yields, and run one turn of the loop. Returns a record's delivery."""
+    program.pipeline._thread = threading.get_ident()
+    delivery = program.inner.send_nowait(TOPIC, b"v", partition=0)
+    program.loop.now += YIELD_SECONDS
+    begin(program.inner.enqueue(TOPIC, b"v", partition=0))
+    program.loop.run_once()
+    return delivery
+
+
+def test_a_task_that_only_yields_fills_its_batches_for_a_limited_time():
+    program = Program()
+    for _ in range(int(FILL_SECONDS / YIELD_SECONDS)):
+        send_until_yield(program)
+        assert program.is_filling
+    send_until_yield(program)
+    assert not program.is_filling
+
+
+def test_the_batches_of_a_task_leave_as_soon_as_it_pauses():
+    program = Program()
+    send_until_yield(program)
+    program.loop.run_once()
+    assert not program.is_filling
+
+
+async def test_a_task_stops_filling_its_batches_when_another_awaits_a_record():
+    program = Program()
+    begin(settled(send_until_yield(program)._batch))
+    send_until_yield(program)
+    assert not program.is_filling
+
+
+@pytest.mark.parametrize("linger", [0, 0.02])
+def test_a_linger_decides_alone_how_long_batches_fill(linger):
+    program = Program(linger=linger)
+    send_until_yield(program)
+    assert not program.is_filling

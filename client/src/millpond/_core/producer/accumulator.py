@@ -8,7 +8,7 @@ released by the end of the tick. The invariants:
     free_bytes + the leases of all unsettled batches + room granted and not yet used == buffer_bytes
     unsettled batches are ordered by creation, and therefore by deadline
 
-`_transport.producer.pipeline` owns the `Accumulator`, and lengthens the ticks of busy threads. `BoundTopic`
+`_transport.producer.pipeline` owns the `Accumulator`, and prolongs the ticks of busy senders. `BoundTopic`
 is the `TopicIntake` of one topic, and `sender` takes the batches.
 """
 
@@ -211,6 +211,8 @@ class Accumulator:
         """Called before a task waits for a batch. Raises if it cannot, for example in another event loop."""
         self.hurry: Callable[[], None] = _do_nothing
         """Called when a batch or the buffer is full, so that the tick should end soon."""
+        self.fill_s = 0.0
+        """While a tick is prolonged: up to which age an open batch waits for more records."""
         self.now = 0.0
         """The monotonic time at which the latest tick began; `now_ms` is the timestamp for new records."""
         self.now_ms = 0
@@ -242,9 +244,16 @@ class Accumulator:
             self.now, self.now_ms = self._begin_tick()
             self._in_tick = True
 
+    def prolong_tick(self, now: float, now_ms: int, fill_s: float) -> None:
+        """Let the tick continue at a later time. Until it ends, open batches wait for `fill_s`."""
+        self.now, self.now_ms, self.fill_s = now, now_ms, fill_s
+
     def end_tick(self) -> None:
         """End the tick and return unused leases."""
         self._in_tick = False
+        if self.fill_s:
+            self.filled.update(self.active)
+            self.fill_s = 0.0
         self.release_reservations()
 
     def release_reservations(self) -> None:
@@ -523,15 +532,24 @@ class TopicIntake:
     """The records of one topic. Chooses a partition for each and adds it to that queue's open batch."""
 
     # Each send reads these. Without slots, CPython reads them more slowly once an object has 30 attributes.
-    __slots__ = ("__dict__", "_is_checked", "_partitioner", "_ready_type", "_reserving", "accumulator", "hot")
+    __slots__ = (
+        "__dict__",
+        "_is_checked",
+        "_partitioner",
+        "_partitions",
+        "_ready_type",
+        "_reserving",
+        "accumulator",
+        "hash_key",
+        "hot",
+    )
 
     def __init__(self, accumulator: Accumulator, view: TopicView) -> None:
         self.accumulator = accumulator
         self.view = view
         self.hash_key = HASH_OF.get(view.key_placer, view.partition_for)
         """For a `key_hash` of a later version, it raises UnsupportedFormat."""
-        self._can_move = False
-        """Whether the topic has several partitions, so that a batch can move to another."""
+        self._partitions = len(view.partitions)
         self.hot: PendingBatch | None = None
         """The batch with reserved buffer space for records that may go to any partition."""
         self._reserving: dict[int | None, PendingBatch] = {}
@@ -567,7 +585,7 @@ class TopicIntake:
         self.accumulator.outdated.follow(topic)
         self.view = topic
         self.hash_key = HASH_OF.get(topic.key_placer, topic.partition_for)
-        self._can_move = len(topic.partitions) > 1
+        self._partitions = len(topic.partitions)
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
         self._batch_bytes_max = min(batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES)
         self.record_bytes_max = min(topic.record_bytes_max, batch_bytes_max - ROW_OVERHEAD_BYTES)
@@ -673,7 +691,7 @@ class TopicIntake:
             batch = self.hot
         else:
             hash_key = self.hash_key  # CPython optimizes this, but not the call of an attribute
-            batch = self._reserving.get(number := hash_key(key) % len(self.view.partitions))
+            batch = self._reserving.get(number := hash_key(key) % self._partitions)
         if batch is not None and (left := batch.left - size) >= 0:
             batch.left = left
         else:
@@ -741,7 +759,7 @@ class TopicIntake:
                     self.accumulator.release_reservations()
                     queue.close_open()
         if (batch := queue.open) is None:
-            batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+            batch = self.accumulator.new_batch(queue, patience_s if self._partitions > 1 else math.inf)
             batch.placed_by = len(self.view.partitions)
             queue.close_open()  # a signal handler may have opened a batch meanwhile
             queue.open = batch
@@ -857,7 +875,7 @@ class TopicIntake:
         """
         self.accumulator.tick()
         self.close(queue)
-        batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+        batch = self.accumulator.new_batch(queue, patience_s if self._partitions > 1 else math.inf)
         batch.columns = columns
         batch.leased = size_bytes
         batch.placed_by = placed_by or len(self.view.partitions)

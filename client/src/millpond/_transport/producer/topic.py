@@ -294,7 +294,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             record = full.record
         else:
             if pipeline.now() >= pipeline.yield_at:
-                await asyncio.sleep(0)
+                await pipeline.let_others_run()
             return delivery
         return await self._add_with_room(record, partition, deadline or pipeline.deadline(timeout))
 

@@ -198,6 +198,10 @@ class World:
         self.sender.place_new(self.view)
         self.look()
 
+    def prolong_tick(self) -> None:
+        self.accumulator.prolong_tick(self.now, self.accumulator.now_ms, 0.05)
+        self.sender.place_new(self.view)
+
     def look(self) -> None:
         """What the supervisor does."""
         self.sender.repair(self.wires, self.now)
@@ -327,7 +331,7 @@ class World:
         elif roll < 0.25:
             for _ in range(self.random.randint(1, 12)):
                 self.send(partition)
-            self.end_tick()
+            self.prolong_tick() if roll < 0.08 else self.end_tick()
         elif roll < 0.45 and wires:
             self.write(self.random.choice(wires))
         elif roll < 0.65 and (live := [*self.wires.values(), *self.zombies]):

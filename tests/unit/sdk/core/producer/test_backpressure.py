@@ -190,3 +190,31 @@ def test_a_batch_waits_for_at_most_a_tenth_of_its_delivery_timeout(partition):
     for _ in range(3):
         assert not link.send(partition)
         assert records(link.send(after_s=0.101)) == {partition: 1}
+
+
+def filling_link():
+    """An idle producer that has a record for each of two partitions, in a prolonged tick."""
+    link = Link(*FAST)
+    link.world.send(0)
+    link.world.send(2)
+    link.world.prolong_tick()
+    assert not link.world.write(link.session.number)
+    return link
+
+
+def test_the_batches_of_a_prolonged_tick_leave_at_its_end():
+    assert records(filling_link().send(0, after_s=0.003)) == {0: 2, 2: 1}
+
+
+def test_a_batch_waits_in_a_prolonged_tick_only_until_it_is_old():
+    link = filling_link()
+    assert link.session.wake_at == pytest.approx(link.world.now + 0.05)
+    link.world.now = link.session.wake_at
+    assert records(link.world.write(link.session.number)) == {0: 1, 2: 1}
+
+
+def test_a_batch_that_somebody_awaits_does_not_wait_in_a_prolonged_tick():
+    link = filling_link()
+    batch, _ = link.world.sent[2][-1]
+    batch.waiters[bool] = None
+    assert records(link.world.write(link.session.number)) == {2: 1}
