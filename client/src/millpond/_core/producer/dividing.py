@@ -25,13 +25,13 @@ class Division:
         self._count = count
         self.partitions: list[Number] = list(dict.fromkeys(numbers)) if count else []
 
-    def divide(self, column: Sequence[T]) -> Mapping[Number, Sequence[T]]:
+    def divide(self, column: Sequence[T]) -> dict[Number, Sequence[T]]:
         """Return the items of each partition."""
         if len(self.partitions) <= 1:
             return dict.fromkeys(self.partitions, column)
         shares: dict[Number, list[T]] = {number: [] for number in self.partitions}
         deque(map(list.append, map(shares.__getitem__, self._numbers), column), maxlen=0)
-        return shares
+        return {**shares}
 
     def merge(self, shares: Mapping[Number, Iterable[T]]) -> list[T]:
         """Undo `divide`."""
