@@ -95,7 +95,7 @@ GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys met
 
 .DELETE_ON_ERROR:
 # Each target that `make help-all` lists is a command, not a file.
-.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\043\043 / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connector-tools
+.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\043\043 / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connector-tools peers
 
 ##@ Development
 
@@ -152,7 +152,7 @@ recipes: $(VENV)/.installed-dev ## list the code blocks in docs/operate and thei
 	@$(BIN)/python -m tests.support.recipes
 
 clean: ## remove build output, environments and caches
-	rm -rf $(VENV) .venv-* .kafka .mqtt .wine .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-* .kafka .mqtt .wine .tools .peers build dist site bench.json compare.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ Containers
@@ -399,6 +399,7 @@ BENCH_TOOLS_tasks := .peers/.servers
 BENCH_TOOLS_steps := .tools/postgresql/.installed .peers/temporal/.installed
 BENCH_TOOLS_streams := .tools/postgresql/.installed
 BENCH_PACKAGES_tasks := 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
+BENCH_PACKAGES_compare := $(BENCH_PACKAGES_tasks) 'nats-py>=2.10,<3' 'orjson>=3.10,<4'
 BENCH_PACKAGES_steps := 'dbos>=3.9,<4' 'temporalio>=1.10,<2'
 BENCH_PACKAGES_streams := 'dbos>=3.9,<4'
 BENCH_COMMAND_ := bench --json bench.json
@@ -412,19 +413,21 @@ bench: $(VENV)/.installed-dev $(BENCH_TOOLS_$(BENCH)) ## write bench.json, or ru
 failover: $(VENV)/.installed-dev ## SIGKILL a leader KILLS=n times, measure failover time, and check for lost records
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 
-compare: $(VENV)/.installed-dev ## benchmark against Kafka, NATS, Redis and RabbitMQ, if available (over an hour; QUICK=1 is shorter, CLOUD=1 is slow disk only); write compare.{json,svg}
-	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
-	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
-	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(ON_CLOUD) $(COMPARE_ARGS)
+WITH_PEERS = PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python
 
-figures: ## regenerate the results in docs/about/benchmarks.md and the README (about 45 minutes, on an idle machine); AGAIN=1 repeats only the last run's disturbed rows
-ifndef AGAIN
-	@rm -f targets.json
-	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--published $(COMPARE_ARGS)'
-	$(BIN)/python -m bench.targets
-endif
-	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--published --again $(COMPARE_ARGS)'
-	$(BIN)/python -m bench.targets --again
+peers: $(VENV)/.installed-dev
+	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
+	$(BIN)/python $(PIP_INSTALL) $(BENCH_PACKAGES_compare)
+
+compare: peers ## benchmark against Kafka, NATS, Redis and RabbitMQ, if available, and write compare.json (20 minutes; CLOUD=1 slows the disk; COMPARE_ARGS=--help)
+	$(WITH_PEERS) -m bench.compare --json compare.json $(ON_CLOUD) $(COMPARE_ARGS)
+
+# If a part fails, the others are still measured. The last step rejects an incomplete run.
+figures: peers ## regenerate the results in docs/about/benchmarks.md and the README (about 30 minutes, on an idle machine); RESUME=1 continues the last run
+	@$(if $(RESUME),,rm -rf build/figures;) mkdir -p build/figures
+	-$(WITH_PEERS) -m bench.compare --resume --json build/figures/compare.json
+	-$(WITH_PEERS) -m bench.tasks --resume --json build/figures/tasks.json
+	-$(BIN)/python -m bench.targets --resume --json build/figures/targets.json
 	$(BIN)/python -m bench.compare.page
 
 ##@ Generated files

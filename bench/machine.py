@@ -5,9 +5,14 @@ from __future__ import annotations
 import os
 import platform
 import sysconfig
+import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from statistics import median
+from typing import Any, Final
+
+LOOP_STEPS: Final = 1_000_000
+LOOP_SLICES: Final = 5
 
 
 def machine() -> dict[str, Any]:
@@ -26,3 +31,17 @@ def machine() -> dict[str, Any]:
 def hardware(described: Mapping[str, Any]) -> str:
     """Name the processor of a `machine()`."""
     return f"{described['cores']} virtual cores ({described['model']})"
+
+
+def loop_ms() -> float:
+    """Time the *fixed loop*, a million additions in Python, which shows how fast a core is right now.
+
+    The time is extrapolated from the median of a few slices, so that one interruption does not count.
+    """
+    took = []
+    for _ in range(LOOP_SLICES):
+        total, began = 0, time.perf_counter()
+        for number in range(LOOP_STEPS // LOOP_SLICES):
+            total += number
+        took.append(time.perf_counter() - began)
+    return 1000 * LOOP_SLICES * median(took)

@@ -2,30 +2,16 @@
 
 from __future__ import annotations
 
-import math
 import os
 import time
-from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
-CORES_MAX: Final = 0.1
-"""A run is *disturbed* if others took more than this on average."""
-ATTEMPTS: Final = 3
 _KERNEL_THREAD: Final = 0x200000
-T = TypeVar("T")
-R = TypeVar("R", bound="Result")
-
-
-class Result(Protocol):
-    """A measurement, with the cores that other programs took meanwhile."""
-
-    @property
-    def other_cores(self) -> float: ...
 
 
 class OtherLoad:
-    """Measures from now on. Make it before the benchmark starts its processes."""
+    """Measures from now on."""
 
     def __init__(self) -> None:
         self._began = time.monotonic()
@@ -35,32 +21,6 @@ class OtherLoad:
         """Return how many cores others have used on average, including a hypervisor's other guests."""
         seconds = (_ticks_of_others() - self._ticks) / os.sysconf("SC_CLK_TCK")
         return round(max(0.0, seconds) / (time.monotonic() - self._began), 3)
-
-
-def undisturbed(measure: Callable[[], T], attempts: int = ATTEMPTS) -> tuple[T, float]:
-    """Repeat a disturbed measurement a few times. Return the least disturbed result, and its other load."""
-    tried = []
-    for _ in range(attempts):
-        others = OtherLoad()
-        tried.append((measure(), cores := others.cores()))
-        if cores <= CORES_MAX:
-            break
-        print(f"Disturbed: other programs took {cores} cores.", flush=True)
-    return min(tried, key=lambda each: each[1])
-
-
-def needs_repeating(row: Sequence[Result]) -> bool:
-    """Whether a row, which has the results that were measured together, is missing or disturbed."""
-    return _load_of(row) > CORES_MAX
-
-
-def less_disturbed(old: list[R], new: list[R]) -> list[R]:
-    """Choose between two measurements of a row."""
-    return min(new, old, key=_load_of)
-
-
-def _load_of(row: Sequence[Result]) -> float:
-    return max((each.other_cores for each in row), default=math.inf)
 
 
 def _ticks_of_others() -> int:

@@ -1,9 +1,8 @@
 """Common targets for a message log, beside what millpond reaches: `python -m bench.targets`.
 
 All brokers and clients share the machine's cores, and every record is on disk before it is acknowledged. The
-table is printed, and written to `targets.json`, from which `make figures` fills docs/about/benchmarks.md.
-It takes the targets for throughput and keyed latency from `bench.compare`, so that each has one figure.
-Names as arguments, such as `python -m bench.targets mqtt-queue`, print only their rows and write no file.
+table is printed, and `make figures` fills docs/about/benchmarks.md from it. That takes the targets for
+throughput and keyed latency from `bench.compare`, so that each has one figure.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import asyncio
 import gc
 import json
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -25,26 +24,24 @@ from rich.table import Table
 
 import millpond
 from bench import mqtt, mqtt_queues, schedules
-from bench.compare.searches import highest_rate
+from bench.compare.report import two_digits
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
-from bench.machine import hardware, machine
 from bench.metadata import at
-from bench.other_load import less_disturbed, needs_repeating, undisturbed
+from bench.other_load import OtherLoad
 from bench.replicated import brokers_cpu_seconds
 from bench.serving import resident_mb
 from millpond.client import Client
 from millpond.producer import Delivery
 from millpond.testing import LocalCluster
 
-FILE: Final = Path("targets.json")
 TOPIC: Final = "written"
 """The topic that `bench.failover` and `bench.groups` use as well."""
 RATE: Final = 1000
 P99_MS_MAX: Final = 10
 WARM_SECONDS: Final = 1
-ROUND_SECONDS: Final = 3
-SEARCHES: Final = 3
+ROUND_SECONDS: Final = 2
+ROUNDS: Final = 3
 JOINS: Final = 20
 MEMBERS: Final = 3
 KILLS: Final = 8
@@ -63,16 +60,8 @@ class Target:
     is_met: bool
     other_cores: float = 0.0
     """What other programs took meanwhile."""
-    hardware: str = ""
     work: str = ""
     """The name in `WORKS` that has measured it."""
-
-
-def two_digits(value: float) -> str:
-    """Format a measurement with two significant digits, since rounds differ by more than that."""
-    scientific = f"{value:.1e}"
-    decimals = max(0, 1 - int(scientific.partition("e")[2]))
-    return f"{float(scientific):,.{decimals}f}"
 
 
 @contextmanager
@@ -94,37 +83,32 @@ async def brokers(count: int, partitions: int = 1) -> AsyncIterator[tuple[LocalC
         yield cluster, client
 
 
-def up_to(rate: float) -> str:
-    """Format the highest rate that meets a latency target."""
-    return f"up to {two_digits(rate)}/s" if rate else "at no rate"
-
-
-async def highest_quick_rate(latencies_s: Callable[[int], Coroutine[None, None, list[float]]]) -> float:
-    """Find the highest rate whose p99 latency is below `P99_MS_MAX`. Return the median of a few searches."""
-    loop = asyncio.get_running_loop()
-
-    def passes(rate: int) -> bool:
+async def latency_target(asked: str, how: str, latencies_s: Callable[[], Awaitable[list[float]]]) -> Target:
+    """Compare the median p99 of a few rounds with `P99_MS_MAX`."""
+    rounds_ms = []
+    for _ in range(ROUNDS):
         with without_collections():
-            found_s = asyncio.run_coroutine_threadsafe(latencies_s(rate), loop).result()
-        return 1000 * at(sorted(found_s), 0.99) < P99_MS_MAX
-
-    return median([await asyncio.to_thread(highest_rate, passes) for _ in range(SEARCHES)])
+            rounds_ms.append(1000 * at(sorted(await latencies_s()), 0.99))
+    p99_ms = median(rounds_ms)
+    how += f"; median of {ROUNDS} rounds of {ROUND_SECONDS} s"
+    return Target(asked, f"{two_digits(p99_ms)} ms", how, p99_ms < P99_MS_MAX)
 
 
 async def mqtt_queue() -> list[Target]:
-    """Send jobs through the MQTT gateway at fixed rates, and time each from its scheduled send time."""
+    """Send jobs through the MQTT gateway at a fixed rate, and time each from its scheduled send time."""
     with ExitStack() as stack:
         port, _ = mqtt.millpond(stack, Path.cwd())
         await mqtt.until_ready(port)
         await mqtt_queues.run("millpond", port, JOBS_PER_SECOND, None)
 
-        async def latencies_s(rate: int) -> list[float]:
-            return (await mqtt_queues.run("millpond", port, ROUND_SECONDS * rate, rate))[1]
+        async def latencies_s() -> list[float]:
+            return (
+                await mqtt_queues.run("millpond", port, ROUND_SECONDS * JOBS_PER_SECOND, JOBS_PER_SECOND)
+            )[1]
 
-        rate = await highest_quick_rate(latencies_s)
-    asked = f"MQTT queue: p99 below {P99_MS_MAX} ms at {JOBS_PER_SECOND:,} jobs/s"
-    how = f"one broker, one publisher, {mqtt_queues.WORKERS} workers, QoS 1, until delivery"
-    return [Target(asked, up_to(rate), how, rate >= JOBS_PER_SECOND)]
+        asked = f"MQTT queue: p99 below {P99_MS_MAX} ms at {JOBS_PER_SECOND:,} jobs/s"
+        how = f"one broker, one publisher, {mqtt_queues.WORKERS} workers, QoS 1, until delivery"
+        return [await latency_target(asked, how, latencies_s)]
 
 
 async def scheduled_million() -> list[Target]:
@@ -145,27 +129,26 @@ async def scheduled_million() -> list[Target]:
 
 
 async def latency() -> list[Target]:
-    """Publish to three brokers at fixed rates, and time each record from its scheduled send time."""
+    """Publish to three brokers at a fixed rate, and time each record from its scheduled send time."""
     async with brokers(3) as (_, client), client.producer() as producer:
 
         async def latency_s(due: float, delivery: Delivery) -> float:
             await delivery
             return time.perf_counter() - due
 
-        async def latencies_s(rate: int) -> list[float]:
+        async def latencies_s() -> list[float]:
             sends = []
             async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
                 began = time.perf_counter()
-                for number in range((WARM_SECONDS + ROUND_SECONDS) * rate):
-                    due = began + number / rate
+                for number in range((WARM_SECONDS + ROUND_SECONDS) * RATE):
+                    due = began + number / RATE
                     await asyncio.sleep(due - time.perf_counter())
                     sends.append(tasks.create_task(latency_s(due, await producer.enqueue(TOPIC, bytes(100)))))
-            return [send.result() for send in sends[WARM_SECONDS * rate :]]
+            return [send.result() for send in sends[WARM_SECONDS * RATE :]]
 
-        rate = await highest_quick_rate(latencies_s)
-    asked = f"publish p99 below {P99_MS_MAX} ms at {RATE:,} records/s"
-    how = "three brokers, one partition, until the acknowledgement"
-    return [Target(asked, up_to(rate), how, rate >= RATE)]
+        asked = f"publish p99 below {P99_MS_MAX} ms at {RATE:,} records/s"
+        how = "three brokers, one partition, until the acknowledgement"
+        return [await latency_target(asked, how, latencies_s)]
 
 
 async def rebalances() -> list[Target]:
@@ -248,28 +231,33 @@ WORKS: Final = {
 }
 
 
-def measure(name: str, earlier: list[Target]) -> list[Target]:
-    """Measure the targets of one work, unless `earlier` has undisturbed results for it."""
-    kept = [each for each in earlier if each.work == name]
-    if not needs_repeating(kept):
-        return kept
-    found, other_cores = undisturbed(lambda: asyncio.run(WORKS[name]()))
-    conditions = {"other_cores": other_cores, "hardware": hardware(machine()), "work": name}
-    return less_disturbed(kept, [replace(each, **conditions) for each in found])
+def load(path: Path) -> list[Target]:
+    """Read the saved targets."""
+    return [Target(**each) for each in json.loads(path.read_text())]
 
 
 def main() -> None:
-    """Measure, print the table and write `targets.json`."""
+    """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", help=f"any of {', '.join(WORKS)}; by default all")
-    parser.add_argument("--again", action="store_true", help=f"keep the undisturbed rows of {FILE}")
+    parser.add_argument("--json", type=Path, help="the results are saved here after each work")
+    parser.add_argument("--resume", action="store_true", help="keep the results in --json")
     arguments = parser.parse_args()
     names = arguments.names
     if unknown := [name for name in names if name not in WORKS]:
         parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
-    is_resumed = arguments.again and FILE.exists()
-    earlier = [Target(**each) for each in json.loads(FILE.read_text())] if is_resumed else []
-    found = [each for name in names or WORKS for each in measure(name, earlier)]
+    path = arguments.json
+    if arguments.resume and path is None:
+        parser.error("--resume needs --json")
+    found = load(path) if arguments.resume and path.exists() else []
+    for name in names or WORKS:
+        if all(each.work != name for each in found):
+            print(f"{time.strftime('%X')} {name}", flush=True)
+            others = OtherLoad()
+            its = asyncio.run(WORKS[name]())
+            found += [replace(each, other_cores=others.cores(), work=name) for each in its]
+            if path is not None:
+                path.write_text(json.dumps([asdict(each) for each in found], indent=2) + "\n")
     table = Table()
     for heading in ("target", "measured", "", "method", "other load (cores)"):
         table.add_column(heading)
@@ -278,8 +266,6 @@ def main() -> None:
             each.asked, each.measured, "yes" if each.is_met else "NO", each.how, f"{each.other_cores:.2f}"
         )
     Console().print(table)
-    if not names:  # a part of the rows would replace the manual's whole table
-        FILE.write_text(json.dumps([asdict(each) for each in found], indent=2) + "\n")
 
 
 if __name__ == "__main__":

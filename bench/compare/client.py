@@ -16,25 +16,26 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, closing
-from functools import partial
+from functools import cache, partial
 from itertools import cycle, islice
 from typing import Any, Final, NamedTuple
 
-from bench.compare.records import KEYS, PART_RECORDS, ModelRecord, invoices
+from bench.compare.records import INVOICES, KEYS, ModelRecord, invoice_dicts, invoices
 from bench.compare.settings import Setting
 from bench.compare.system import TOGETHER, Client
 from bench.compare.systems import load
 
 PART_BYTES_MAX: Final = 4_000_000
-COLUMN_RECORDS: Final = 50_000
+COLUMN_RECORDS: Final = 200_000
+COLUMN_BYTES_MAX: Final = 20_000_000
 """Of one call of `send_many`."""
-WARM_RECORDS: Final = 200
+WARM_RECORDS: Final = 40
 WARM_RECORDS_MIN: Final = 20
-WARM_SECONDS: Final = 1.0
+WARM_SECONDS: Final = 0.5
 """The first part of each round at a fixed rate. Its records do not count."""
 NOTHING_MORE_SECONDS: Final = 1.0
 """After which a member of a group has read its share."""
-LATE_SECONDS_MAX: Final = 20.0
+LATE_SECONDS_MAX: Final = 10.0
 """For the last records, where a system cannot keep up with a rate."""
 BURST_RECORDS_MAX: Final = 100
 """A sender that is behind its schedule yields to its event loop after this many records."""
@@ -61,10 +62,12 @@ class Order(NamedTuple):
     clients: int = 1
 
 
-def values(count: int, size: int) -> list[bytes]:
-    """Distinct ones, no more than fit into one part."""
-    count = min(count, PART_BYTES_MAX // size)
-    return [(b'{"id": %d, "note": "' % number).ljust(size, b"x") for number in range(count)]
+@cache
+def values(size: int, *, is_column: bool) -> list[bytes]:
+    """Distinct ones, for one part. With and without keys, the parts have the same size."""
+    count, bytes_max = (COLUMN_RECORDS, COLUMN_BYTES_MAX) if is_column else (TOGETHER, PART_BYTES_MAX)
+    numbers = range(min(count, bytes_max // size))
+    return [(b'{"id": %d, "note": "' % number).ljust(size, b"x") for number in numbers]
 
 
 def times(took: list[float]) -> Found:
@@ -86,16 +89,18 @@ async def one_by_one(send: Callable[[bytes], Awaitable[Any]], column: list[bytes
     return times(took)
 
 
-async def in_parts(send: Callable[[Any], Awaitable[None]], columns: list[list[Any]], order: Order) -> Found:
-    """Send the columns again and again, until there are enough records or the time is over."""
+async def in_parts(
+    send: Callable[[Any], Awaitable[None]], columns: list[Any], length: int, order: Order
+) -> Found:
+    """Send parts of `length` records again and again, until there are enough or the time is over."""
     sent, end = 0, time.monotonic() + order.seconds
 
-    def parts() -> Iterator[list[Any]]:
+    def parts() -> Iterator[Any]:
         nonlocal sent
         for column in cycle(columns):
             if sent >= order.records or time.monotonic() >= end:
                 return
-            sent += len(column)
+            sent += length
             yield column
 
     await send(parts())
@@ -201,22 +206,25 @@ async def requesting(send: Callable[[], Awaitable[int]], order: Order) -> Found:
     sent, end = 0, time.monotonic() + order.seconds
     while time.monotonic() < end:
         sent += await send()
-    return {"records": sent}
+    return {"records": sent, "ended": time.monotonic()}
 
 
 async def prepared_keyed(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
     """Like `prepared`, for keyed workloads."""
-    call, column = getattr(client, order.call), values(PART_RECORDS, order.setting["size"])
+    call = getattr(client, order.call)
+    column = values(order.setting["size"], is_column=order.call == "send_keyed_many")
     match order.call:
-        case "model_writer":
+        case "model_writer" | "dict_writer":
+            records = invoices() if order.call == "model_writer" else invoice_dicts()
             write = partial(asyncio.to_thread, await asyncio.to_thread(call))
-            await write([invoices()])
-            return lambda: in_parts(write, [invoices()], order)
+            await write([records])
+            return lambda: in_parts(write, [records], INVOICES, order)
         case "read_models":
             return lambda: asyncio.to_thread(reading_models, call(order.group), order)
         case "follow_keyed":
             return await following_keyed(client, order)
     await client.prime()
+    await client.warm()
     match order.call:
         case "offer_keyed":
             return lambda: keyed_at_rate(client, order)
@@ -225,18 +233,19 @@ async def prepared_keyed(client: Any, order: Order) -> Callable[[], Awaitable[Fo
             await send()
             return lambda: requesting(send, order)
         case _:
-            starts = range(0, len(KEYS), PART_RECORDS)
-            parts = [list(zip(KEYS[start:], column, strict=False)) for start in starts]
-            return lambda: in_parts(call, parts, order)
+            keys = cycle(KEYS)
+            parts = [(list(islice(keys, len(column))), column) for _ in range(0, len(KEYS), len(column))]
+            return lambda: in_parts(call, parts, len(column), order)
 
 
 async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
     """Do what does not count, and return the rest."""
     if order.call == "backfill":
+        await client.send_each([[b"0"]])
+        await client.warm()
         return lambda: backfilling(client, order)
-    call, size = getattr(client, order.call), order.setting["size"]
-    needs_many = order.call == "send_many" or order.setting["partitions"] > 1  # keys for all partitions
-    column = values(COLUMN_RECORDS if needs_many else TOGETHER, size)
+    call = getattr(client, order.call)
+    column = values(order.setting["size"], is_column=order.call == "send_many")
     match order.call:
         case "create":
             await call()
@@ -248,7 +257,8 @@ async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
         case "send_each" | "send_many":
             if order.purpose == "sent":
                 await call([column[:WARM_RECORDS]])
-            return lambda: in_parts(call, [column], order)
+                await client.warm()
+            return lambda: in_parts(call, [column], len(column), order)
         case "read" | "read_columns":
             return lambda: reading(call(), order)
         case "join":
@@ -257,10 +267,17 @@ async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
         case "drain":
             return lambda: drained(call, order)
         case "offer":
+            for _ in range(WARM_RECORDS_MIN):
+                await client.send(b"0")
             return lambda: at_rate(client, order)
         case _:
             took: list[float] = []
-            following = asyncio.create_task(call(lambda value: took.append(time.monotonic() - float(value))))
+
+            def note(value: bytes) -> None:
+                if due := float(value):  # the sender warms up with zeros
+                    took.append(time.monotonic() - due)
+
+            following = asyncio.create_task(call(note))
             return lambda: ages(following, took, order)
 
 
@@ -288,13 +305,14 @@ async def carry_out(order: Order) -> Found:
     is_keyed = order.purpose in ("keyed", "models") and order.call != "create"
     prepare = prepared_keyed if is_keyed else prepared
     async with AsyncExitStack() as stack:
-        works = []
+        clients = []
         for _ in range(order.clients):
             client: Client = kind(order.address, order.topic, order.purpose, Setting(**order.setting))
             client.is_alone = order.clients == 1
             await client.open(is_prompt=order.call == "send" or order.rate > 0)
             stack.push_async_callback(client.close)
-            works.append(await prepare(client, order))
+            clients.append(client)
+        works = await asyncio.gather(*[prepare(client, order) for client in clients])
         print(flush=True)
         before = await asyncio.to_thread(cpu_at_signal)
         found = await (works[0]() if order.clients == 1 else side_by_side(works))

@@ -1,215 +1,192 @@
 """Fills the tables of docs/about/benchmarks.md and the README from one run: `make figures`.
 
-The results are in `compare.json` and `targets.json`. A missing result stops all of it, and a disturbed one is
-marked.
+The results are in build/figures. If a result of millpond, Kafka or Dramatiq is missing, or has too few
+rounds, no page is changed.
 """
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 from bench import targets
-from bench.compare.settings import BACKFILL_SETTING, PUBLISHED_KEYED, PUBLISHED_UNKEYED, WORKS, Setting
-from bench.compare.systems import OURS, PEERS
+from bench.compare.report import THREE, head, row, spread, two_digits
+from bench.compare.rounds import ROUNDS, Run
+from bench.compare.settings import PUBLISHED, WORKS
+from bench.compare.systems import OURS
 from bench.machine import hardware
-from bench.other_load import CORES_MAX
-from bench.targets import Target, two_digits
+from bench.targets import P99_MS_MAX, Target
+from bench.tasks import contenders as tasks
 
 PAGE: Final = Path(__file__).parents[2] / "docs/about/benchmarks.md"
 README: Final = Path(__file__).parents[2] / "README.md"
-COMPARED: Final = Path("compare.json")
-GRPC_ONLY: Final = "gRPC only"
-HEADLINES: Final = (
-    ("bulk writes, 100 bytes", "columns"),
-    ("keyed writes, 100 bytes", "keys-12"),
-    ("reads, 100 bytes", "read"),
-    ("single send, 100 bytes; median, p99", "await"),
-    ("end-to-end at 2,000/s, 1 kB; median, p99", "steady-12"),
-)
-KEYED_COLUMNS: Final = {
-    OURS: OURS,
-    GRPC_ONLY: "millpond, gRPC only",
-    "Kafka": "Kafka, `flush.messages=1`",
-    "Kafka unsynced": "Kafka, not synced",
-    "NATS": "NATS, `sync_interval: always`",
-}
-CLUSTERS: Final = {1: "one broker", 3: "three brokers"}
+RESULTS: Final = Path("build/figures")
+TITLES: Final = {name: work.title for name, work in WORKS.items()}
+HEADLINES: Final = ("keys-12", "many-12", "dicts-write", "models-write", "each", "read", "await", "steady-12")
+OTHERS: Final = ("NATS", "Redis", "RabbitMQ")
+CLUSTERS: Final = {OURS: "one broker", THREE: "three brokers"}
 THROUGHPUT_TARGETS: Final = (
-    (1_000_000, 1, "columns"),
-    (100_000, 1, "each"),
-    (250_000, 3, "each"),
-    (1_000_000, 3, "columns"),
+    (1_000_000, OURS, "columns"),
+    (100_000, OURS, "each"),
+    (250_000, THREE, "each"),
+    (1_000_000, THREE, "columns"),
 )
-"""Records per second, the number of brokers, and the workload."""
-KEYED_RATE_MIN: Final = 2_000
-"""Keyed records per second at which the latency target must hold."""
-DISTURBED: Final = "†"
-LEGEND: Final = f"{DISTURBED} Other processes used over {CORES_MAX} cores in every attempt at this result."
-Measured = Mapping[str, Any]
-Results = Mapping[tuple[str, str, str], Measured]
-"""By setting, workload and system."""
+"""Records per second, the contender, and the workload."""
 
 
-def _ours(results: Results, setting: Setting, work: str) -> Measured:
-    if (found := results.get((str(setting), work, OURS))) is None:
-        raise SystemExit(f"Nothing was written, since the run has no result for {work} ({setting})")
+def _complete(found: list[float], work: str, name: str) -> list[float]:
+    if len(found) < ROUNDS:
+        raise SystemExit(
+            f"Nothing was written, since {name} has {len(found)} of {ROUNDS} rounds of {work}. "
+            "To measure the rest: make figures RESUME=1"
+        )
     return found
 
 
-def _title(work: str) -> str:
-    return WORKS[work].title + "; median, p99" * WORKS[work].is_latency
+def _median(run: Run, work: str, name: str, figure: str) -> float:
+    return median(_complete(run.figures(work, name, figure), work, name))
 
 
-def _marked(shown: str, measured: Measured) -> str:
-    return f"{shown} {DISTURBED}" if measured["other_cores"] > CORES_MAX else shown
+def _main_figure(run: Run, work: str) -> str:
+    return "p50" if run.figures(work, OURS, "p50") else "rate"
 
 
-def _figure(measured: Measured) -> str:
-    return _marked(_unmarked_figure(measured), measured)
+def _result(run: Run, work: str, name: str) -> str:
+    if _main_figure(run, work) == "rate":
+        return f"{two_digits(_median(run, work, name, 'rate'))}/s"
+    p50, p99 = (two_digits(_median(run, work, name, figure)) for figure in ("p50", "p99"))
+    return f"{p50} ms, p99 {p99} ms"
 
 
-def _unmarked_figure(measured: Measured) -> str:
-    if not median(measured["rounds"]):  # no rate met the latency limit
-        return "not reached"
-    shown = two_digits(median(measured["rounds"])) + WORKS[measured["work"]].unit
-    return shown if measured["p99_ms"] is None else f"{shown}, {two_digits(measured['p99_ms'])} ms"
+def _ratio(run: Run, work: str, ours: str, theirs: str, figure: str = "") -> str:
+    return spread(_complete(run.ratios(work, ours, theirs, figure or _main_figure(run, work)), work, theirs))
 
 
-def _row(*cells: str) -> str:
-    return f"| {' | '.join(cells)} |"
+def _works_of(system: str) -> list[str]:
+    return [work for work, its in PUBLISHED.items() if (system, 1) in its]
 
 
-def _head(*cells: str) -> str:
-    return f"{_row(*cells)}\n{_row(*['---'] * len(cells))}"
+def against(run: Run, peer: str, works: Iterable[str], titles: Mapping[str, str] = TITLES) -> Iterator[str]:
+    """Yield the lines of a table with the ratios to one peer, and the results behind them."""
+    yield head("", *(f"ratio, {each}" for each in CLUSTERS.values()), *CLUSTERS.values(), peer)
+    for work in works:
+        names = [name for name in CLUSTERS if work != "backfill" or name == OURS]
+        gap = [""] * (len(CLUSTERS) - len(names))
+        ratios = [_ratio(run, work, name, peer) for name in names]
+        results = [_result(run, work, name) for name in names]
+        yield row(titles[work], *ratios, *gap, *results, *gap, _result(run, work, peer))
+        if work == "backfill":
+            ours, theirs = (f"{two_digits(_median(run, work, it, 'backfill'))} MB/s" for it in (OURS, peer))
+            yield row(
+                "that backfill's writes", _ratio(run, work, OURS, peer, "backfill"), "", ours, "", theirs
+            )
 
 
-def conditions(rows: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines that describe the machine."""
-    built = "with" if machine["python_is_optimized"] else "without"
-    other_cores = max(each["other_cores"] for each in rows)
-    yield f"Servers and clients shared {hardware(machine)}."
-    yield f"Python {machine['python']} was built {built} `--enable-optimizations`."
-    yield f"Other processes used at most {other_cores:.2f} cores in any row."
-    if other_cores > CORES_MAX:
-        yield f"\n{LEGEND}"
-
-
-def compared(results: Results) -> Iterator[str]:
-    """Yield the lines of a table for each cluster size and disk."""
-    versions = {system: each["version"] for (_, _, system), each in results.items()}
-    systems = [system for system in (OURS, *PEERS) if system in versions]
-    names = [system if system == OURS else f"{system} {versions[system]}" for system in systems]
-
-    def cells(setting: Setting, work: str, cell: Callable[[Measured], str] = _unmarked_figure) -> list[str]:
-        found = [results.get((str(setting), work, system)) for system in systems]
-        return ["" if each is None else _marked(cell(each), each) for each in found]
-
-    separator = ""
-    for setting in PUBLISHED_UNKEYED:
-        yield separator + _head(str(setting), *names)
-        separator = "\n"
-        yield from (_row(_title(work), *cells(setting, work)) for work in setting.works)
-        if setting.sync_ms:
-            continue
-        cpu = cells(setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
-        yield _row("server CPU time per million records, one call per record", *cpu)
-        memory = cells(setting, "each", lambda each: f"{two_digits(each['memory_mib'])} MiB")
-        yield _row("server memory after those writes", *memory)
-
-
-def keyed(results: Results) -> Iterator[str]:
-    """Yield the lines of a table of keyed workloads for each cluster size."""
-    separator = ""
-    for setting in PUBLISHED_KEYED:
-        yield separator + _head(CLUSTERS[setting.nodes], *(KEYED_COLUMNS[each] for each in setting.systems))
-        for work in setting.works:
-            found = [results.get((str(setting), work, system)) for system in setting.systems]
-            yield _row(_title(work), *("" if each is None else _figure(each) for each in found))
-        separator = "\n"
-
-
-def backfill(results: Results) -> Iterator[str]:
-    """Yield the lines of the table of latencies during a backfill."""
-    (work,) = BACKFILL_SETTING.works
-    _ours(results, BACKFILL_SETTING, work)
-    systems = [each for each in BACKFILL_SETTING.systems if (str(BACKFILL_SETTING), work, each) in results]
-    found = [results[str(BACKFILL_SETTING), work, system] for system in systems]
-    yield _head(CLUSTERS[BACKFILL_SETTING.nodes], *(KEYED_COLUMNS[system] for system in systems))
-    yield _row(_title(work), *map(_figure, found))
-    rates = [_marked(f"{two_digits(each['backfill_mb_per_second'])} MB/s", each) for each in found]
-    yield _row("backfill throughput", *rates)
-
-
-def derived_targets(results: Results, on: str) -> Iterator[Target]:
-    """Yield the targets that the comparison has already measured, `on` this hardware."""
-    for rate_min, nodes, work in THROUGHPUT_TARGETS:
-        measured = _ours(results, Setting(nodes), work)
-        is_met = median(measured["rounds"]) >= rate_min
-        asked = f"{rate_min:,} records/s on {CLUSTERS[nodes]}"
-        yield Target(
-            asked, _unmarked_figure(measured), WORKS[work].title, is_met, measured["other_cores"], on
-        )
-    limit = f"p99 below {WORKS['highest-rate'].p99_ms_max:g} ms"
-    for nodes, cluster in CLUSTERS.items():
-        measured = _ours(results, Setting(nodes), "highest-rate")
-        rate = median(measured["rounds"])
-        is_met = rate >= KEYED_RATE_MIN
-        asked = f"{limit} at {KEYED_RATE_MIN:,} keyed records/s on {cluster}"
-        yield Target(asked, targets.up_to(rate), "end-to-end latency", is_met, measured["other_cores"], on)
-
-
-def target_table(found: Sequence[Measured]) -> Iterator[str]:
-    """Yield the lines of the table of targets."""
-    yield _head("target", "measured", "met", "hardware", "method")
-    for each in found:
-        verdict = "yes" if each["is_met"] else "**no**"
-        yield _row(each["asked"], _marked(each["measured"], each), verdict, each["hardware"], each["how"])
-
-
-def headlines(results: Results, machine: Mapping[str, Any], all_targets: Sequence[Measured]) -> Iterator[str]:
-    """Yield the lines of the README's table, its machine, and the missed targets."""
-    yield _head("", *CLUSTERS.values())
-    rows = [
-        _row(title, *(_figure(_ours(results, Setting(nodes), work)) for nodes in CLUSTERS))
-        for title, work in HEADLINES
+def others(run: Run) -> Iterator[str]:
+    """Yield the lines of the table of the other systems that were installed."""
+    works = [work for work in PUBLISHED if any(work in _works_of(each) for each in OTHERS)]
+    peers = [
+        it for it in OTHERS if not any(len(run.figures(w, it, "servers")) < ROUNDS for w in _works_of(it))
     ]
-    yield from rows
-    missed = [f"{it['asked']} ({_marked(it['measured'], it)})" for it in all_targets if not it["is_met"]]
+    yield head("", OURS, *peers)
+    for work in works:
+        cells = [f"{_result(run, work, peer)}; ratio {_ratio(run, work, OURS, peer)}" for peer in peers]
+        yield row(TITLES[work], _result(run, work, OURS), *cells)
+
+
+def footprint(run: Run) -> Iterator[str]:
+    """Yield the lines of the table of what the servers use during unkeyed writes."""
+    names = [it for it in (OURS, "Kafka", *OTHERS) if len(run.figures("each", it, "servers")) >= ROUNDS]
+    yield head("", *names)
+    for title, figure, unit in ("CPU time per record", "servers", "µs"), ("memory", "memory_mib", "MiB"):
+        yield row(title, *(f"{two_digits(_median(run, 'each', name, figure))} {unit}" for name in names))
+
+
+def _machine(runs: Sequence[Run]) -> str:
+    loops_ms = [ms for run in runs for each in run.rounds for ms in each.loops_ms]
+    shared = hardware(runs[0].machine)
+    return f"Servers and clients shared {shared}, on which the fixed loop took {spread(loops_ms)} ms."
+
+
+def conditions(runs: Sequence[Run], reached: Sequence[Target]) -> Iterator[str]:
+    """Yield the lines that describe the machine and the run."""
+    machine, rounds = runs[0].machine, [each for run in runs for each in run.rounds]
+    built = "with" if machine["python_is_optimized"] else "without"
+    versions = {name: version for run in runs for name, version in run.versions.items()}
+    named = [f"{name} {versions[name]}" for name in ("Kafka", *OTHERS) if name in versions]
+    named += [f"{name.title()} {versions[name]}" for name in ("dramatiq", "celery") if name in versions]
+    yield _machine(runs)
+    yield f"Python {machine['python']} was built {built} `--enable-optimizations`."
+    yield f"The peers were {', '.join(named)}."
+    disturbed = sum(each.disturbance > 1 for each in rounds)
+    yield f"After the repeats, {disturbed} of {len(rounds)} rounds were still disturbed."
+    yield f"Other processes used at most {max(each.other_cores for each in (*rounds, *reached)):.2f} cores."
+
+
+def derived_targets(run: Run) -> Iterator[Target]:
+    """Yield the targets that the comparison has already measured."""
+    for rate_min, name, work in THROUGHPUT_TARGETS:
+        is_met = _median(run, work, name, "rate") >= rate_min
+        yield Target(
+            f"{rate_min:,} records/s on {CLUSTERS[name]}", _result(run, work, name), TITLES[work], is_met
+        )
+    for name, cluster in CLUSTERS.items():
+        p99 = _median(run, "steady-12", name, "p99")
+        asked = f"p99 below {P99_MS_MAX} ms at {WORKS['steady-12'].rate:,} keyed records/s on {cluster}"
+        yield Target(asked, f"{two_digits(p99)} ms", "end-to-end latency", p99 < P99_MS_MAX)
+
+
+def target_table(found: Sequence[Target]) -> Iterator[str]:
+    """Yield the lines of the table of targets."""
+    yield head("target", "measured", "met", "method")
+    for each in found:
+        yield row(each.asked, each.measured, "yes" if each.is_met else "**no**", each.how)
+
+
+def headlines(runs: Sequence[Run], all_targets: Sequence[Target]) -> Iterator[str]:
+    """Yield the lines of the README's table, its machine, and the missed targets."""
+    yield from against(runs[0], "Kafka", HEADLINES)
+    missed = [f"{each.asked} ({each.measured})" for each in all_targets if not each.is_met]
     yield ""
-    yield f"Brokers and clients shared {hardware(machine)}."
+    yield _machine(runs).replace("fixed loop", "[fixed loop](docs/about/benchmarks.md#method)")
     yield f"Missed [targets](docs/about/benchmarks.md#targets): {'; '.join(missed) or 'none'}."
-    if any(DISTURBED in each for each in (*rows, *missed)):
-        yield f"\n{LEGEND}"
 
 
-def filled(page: str, name: str, lines: Iterator[str]) -> str:
-    """Replace what is between the comments of that name."""
-    begin, end = f"<!-- {name} -->", f"<!-- end of {name} -->"
-    assert begin in page, f"the page has no place for {name}"
-    text = "\n".join((begin, "", *lines, "", end))
-    return re.sub(f"{re.escape(begin)}.*?{re.escape(end)}", lambda _: text, page, flags=re.DOTALL)
+def filled(page: str, blocks: Mapping[str, Iterable[str]]) -> str:
+    """Replace what is between the comments with each block's name."""
+    for name, lines in blocks.items():
+        begin, end = f"<!-- {name} -->", f"<!-- end of {name} -->"
+        assert begin in page, f"the page has no place for {name}"
+        text = "\n".join((begin, "", *lines, "", end))
+        page = re.sub(
+            f"{re.escape(begin)}.*?{re.escape(end)}", lambda _, text=text: text, page, flags=re.DOTALL
+        )
+    return page
 
 
 def main() -> None:
     """Rewrite the generated tables."""
-    report = json.loads(COMPARED.read_text())
-    reached = json.loads(targets.FILE.read_text())
-    results = {(each["setting"], each["work"], each["system"]): each for each in report["measured"]}
-    page = filled(
-        PAGE.read_text(), "conditions", conditions([*results.values(), *reached], report["machine"])
-    )
-    page = filled(page, "keyed", keyed(results))
-    page = filled(page, "backfill", backfill(results))
-    page = filled(page, "compared", compared(results))
-    all_targets = [*map(asdict, derived_targets(results, hardware(report["machine"]))), *reached]
-    page = filled(page, "targets", target_table(all_targets))
-    readme = filled(README.read_text(), "figures", headlines(results, report["machine"], all_targets))
+    runs = log, jobs = Run.load(RESULTS / "compare.json"), Run.load(RESULTS / "tasks.json")
+    reached = targets.load(RESULTS / "targets.json")
+    if absent := set(targets.WORKS) - {each.work for each in reached}:
+        raise SystemExit(f"Nothing was written, since {min(absent)} is missing: make figures RESUME=1")
+    all_targets = [*derived_targets(log), *reached]
+    blocks = {
+        "conditions": conditions(runs, reached),
+        "Kafka": against(log, "Kafka", _works_of("Kafka")),
+        "Kafka unsynced": against(log, "Kafka unsynced", _works_of("Kafka unsynced")),
+        "others": others(log),
+        "footprint": footprint(log),
+        "targets": target_table(all_targets),
+    }
+    for peer in tasks.PEERS:
+        works = [work for work, names in tasks.PUBLISHED.items() if peer in names]
+        blocks[peer] = against(jobs, peer, works, tasks.TITLES)
+    page = filled(PAGE.read_text(), blocks)
+    readme = filled(README.read_text(), {"figures": headlines(runs, all_targets)})
     PAGE.write_text(page)
     README.write_text(readme)
 

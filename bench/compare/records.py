@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from functools import cache
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from pydantic import BaseModel
 
 KEYS: Final = tuple(b"account-%d" % number for number in range(10_000))
-PART_RECORDS: Final = 500
-"""Records in one call of `send_many`, and between two checks of the clock."""
+INVOICES: Final = 500
 
 
 class Item(BaseModel):
@@ -47,7 +46,7 @@ def invoices() -> list[ModelRecord]:
         return " ".join(random.sample(vocabulary, count))
 
     records = []
-    for number, key in enumerate(KEYS[:PART_RECORDS]):
+    for number, key in enumerate(KEYS[:INVOICES]):
         items = [
             Item(product=words(1), description=words(4), quantity=line, price=random.randrange(10_000) / 100)
             for line in range(8)
@@ -59,3 +58,9 @@ def invoices() -> list[ModelRecord]:
         headers = {"event": b"invoiced", "origin": b"billing", "request": random.randbytes(16).hex().encode()}
         records.append((key, invoice, headers))
     return records
+
+
+@cache
+def invoice_dicts() -> list[tuple[bytes, dict[str, Any], dict[str, bytes]]]:
+    """Return the same records, with plain dicts as values."""
+    return [(key, invoice.model_dump(), headers) for key, invoice, headers in invoices()]

@@ -1,68 +1,92 @@
-"""What was measured, as tables with bars."""
+"""Prints saved runs as Markdown tables: `python -m bench.compare.report build/figures/compare.json`."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
 from typing import Final
 
-from rich.table import Table
+from bench.compare.rounds import COMPARED, Run
+from bench.compare.systems import EARLIER, OURS, on_nodes
 
-from bench.compare.settings import WORKS
-from bench.compare.systems import OURS
-from bench.compare.turns import Measured
-
-BAR_CELLS: Final = 16
-HEADINGS: Final = ("median", "rounds", "p99", "servers' CPU", "clients' CPU", "MiB", "we are")
-CAPTION: Final = "CPU: seconds for a million records. We are: how many times as fast millpond is."
+THREE: Final = on_nodes(OURS, 3)
+LEGEND: Final = """Medians of the rounds, with their range. `rate` is per second, `p50` and `p99` are in ms,
+`backfill` is in MB/s, `batches` is per record, and CPU time is in µs per record or job.
+Above 1, a ratio means that millpond is faster; for `batches`, that it sends more of them."""
 
 
-def figure(work: str, value: float) -> str:
-    """A time, or records a second."""
-    return f"{value:,.{2 if WORKS[work].is_latency else 0}f}{WORKS[work].unit}"
+def two_digits(value: float) -> str:
+    """Format a measurement with two significant digits, since rounds differ by more than that."""
+    scientific = f"{value:.1e}"
+    decimals = max(0, 1 - int(scientific.partition("e")[2]))
+    return f"{float(scientific):,.{decimals}f}"
 
 
-def ratios(found: Sequence[Measured]) -> Iterator[dict[str, str | float]]:
-    """Yield millpond's medians divided by each other system's. For times and memory, lower is better."""
-    ours = {(each.setting, each.work): each for each in found if each.system == OURS}
-    for theirs in found:
-        our = ours.get((theirs.setting, theirs.work))
-        if our is not None and our is not theirs:
-            names = [
-                name
-                for name in ("median", "p99_ms", "server_cpu_seconds", "memory_mib")
-                if getattr(theirs, name)
+def spread(values: Sequence[float], number_format: str = "") -> str:
+    """Format the median and the range, by default with two digits."""
+    if not values:
+        return ""
+    found = median(values), min(values), max(values)
+    middle, low, high = (format(each, number_format) if number_format else two_digits(each) for each in found)
+    return f"{middle} ({low} to {high})"
+
+
+def row(*cells: str) -> str:
+    """Format a row of a table."""
+    return f"| {' | '.join(cells)} |"
+
+
+def head(*cells: str) -> str:
+    """Format the head of a table."""
+    return f"{row(*cells)}\n{row(*['---'] * len(cells))}"
+
+
+def _results(run: Run) -> Iterator[str]:
+    yield head("work", "contender", "results", "medians of the other figures")
+    for work, contenders in run.works().items():
+        for name, found in contenders.items():
+            main = [f"{it} {spread(run.figures(work, name, it))}" for it in found if it in COMPARED]
+            rest = [
+                f"{it} {two_digits(median(run.figures(work, name, it)))}"
+                for it in found
+                if it not in COMPARED
             ]
-            row = {"setting": theirs.setting, "work": theirs.work, "system": theirs.system}
-            yield row | {name: round(getattr(our, name) / getattr(theirs, name), 3) for name in names}
+            yield row(work, name, ", ".join(main), ", ".join(rest))
 
 
-def table(setting: str, found: Sequence[Measured]) -> Table:
-    """The figures of one setting. A longer bar is faster."""
-    drawn = Table("", "system", "", title=setting, title_justify="left", caption=CAPTION)
-    for heading in HEADINGS:
-        drawn.add_column(heading, justify="right")
-    for work in dict.fromkeys(each.work for each in found):
-        its = [each for each in found if each.work == work]
-        able = {each.system for each in its}
-        its += [each for each in found if each.work == WORKS[work].instead and each.system not in able]
-        most = max(map(_speed, its)) or 1
-        ours = next((_speed(each) for each in its if each.system == OURS), None)
-        for each in its:
-            drawn.add_row(
-                WORKS[work].title if each is its[0] else "",
-                f"{each.system} {each.version}",
-                "█" * max(1, round(BAR_CELLS * _speed(each) / most)),
-                figure(work, each.median),
-                f"{figure(work, min(each.rounds))} to {figure(work, max(each.rounds))}",
-                "" if each.p99_ms is None else figure(work, each.p99_ms),
-                f"{each.server_cpu_seconds:,.2f}",
-                f"{each.client_cpu_seconds:,.2f}",
-                f"{each.memory_mib:,.0f}",
-                f"{ours / _speed(each):.2f} x" if ours and each.median and each.system != OURS else "",
-            )
-        drawn.add_section()
-    return drawn
+def _ratios(run: Run) -> Iterator[str]:
+    """Each size of cluster is compared with the last release of that size, and with each other contender."""
+    yield head("work", "figure", "compared with", "one broker", "three brokers")
+    for work, contenders in run.works().items():
+        releases = (EARLIER, on_nodes(EARLIER, 3))
+        others = [(name, name) for name in contenders if name not in (OURS, THREE, *releases)]
+        for figure in COMPARED:
+            for theirs in (releases, *others):
+                pairs = zip((OURS, THREE), theirs, strict=True)
+                cells = [spread(run.ratios(work, *pair, figure), ".2f") for pair in pairs]
+                if any(cells):
+                    yield row(work, figure, theirs[0], *cells)
 
 
-def _speed(measured: Measured) -> float:
-    return WORKS[measured.work].speed(measured.median)
+def show(run: Run) -> None:
+    """Print the results, their ratios, and the conditions."""
+    loops_ms = [ms for each in run.rounds for ms in each.loops_ms]
+    disturbed = [f"{each.work} #{each.number + 1}" for each in run.rounds if each.disturbance > 1]
+    print("", *_results(run), "", *_ratios(run), "", LEGEND, sep="\n")
+    print(f"Versions: {', '.join(map(' '.join, run.versions.items()))}.")
+    print(f"The fixed loop took {spread(loops_ms)} ms. Disturbed rounds: {', '.join(disturbed) or 'none'}.")
+
+
+def finish(run: Run) -> None:
+    """Print a run, and exit with an error if a contender has failed."""
+    show(run)
+    failures = [f"FAILED: {name}, {it.work}: {how}" for it in run.rounds for name, how in it.failures.items()]
+    if failures:
+        raise SystemExit("\n".join(failures))
+
+
+if __name__ == "__main__":
+    for argument in sys.argv[1:]:
+        show(Run.load(Path(argument)))

@@ -15,7 +15,9 @@ QUIET_SECONDS: Final = 0.01
 """How long a reader waits for a list to fill."""
 
 Parts = Iterable[list[bytes]]
-KeyedParts = Iterable[list[tuple[bytes, bytes]]]
+KeyedParts = Iterable[tuple[Sequence[bytes], list[bytes]]]
+"""Keys, and as many values."""
+Writer = Callable[[Iterable[list[Any]]], None]
 Note = Callable[[bytes], None]
 
 
@@ -31,17 +33,21 @@ class Server(NamedTuple):
     version: str
     python_path: Sequence[str] = ()
     """Where its client's library is, if that is not the installed one."""
+    metrics: Sequence[str] = ()
+    """The addresses at which millpond's brokers serve their metrics."""
+    is_direct: bool = False
+    """Whether a measurement of writes must begin on direct connections."""
 
 
 class Client:
     """One topic of a system.
 
-    Beside `open` and `close`, a client has as many of these coroutines as its system can do:
+    Beside the methods below, a client has as many of these coroutines as its system can do:
 
     - `create()` makes the topic.
     - `send(value)` returns when the record is acknowledged; `offer(value)` does not wait.
-    - `send_each(parts)` makes a call for each record, `send_many(parts)` for each part. Both return when all
-      records are acknowledged.
+    - `send_each(parts)` makes a call for each record, `send_many(parts)` for each part if the system has
+      such a call. Both return when all records are acknowledged.
     - `read()` and `read_columns()` yield lists of values from the first record on, empty ones while there are
       none.
     - `join(group)` returns when this member has its share; `read_share()` then yields it as `read` does.
@@ -56,7 +62,8 @@ class Client:
     - `follow_keyed(note)` follows all partitions from their ends.
     - `small_batches(value)` returns a function that sends one request.
     - `model_writer()` and `read_models(group)` are synchronous. The first returns a function that writes
-      parts of `records.invoices`, and the second yields those records.
+      parts of `records.invoices`, and the second yields those records. `dict_writer()` is for
+      `records.invoice_dicts`.
     """
 
     can_sync = True
@@ -73,6 +80,9 @@ class Client:
 
     async def open(self, *, is_prompt: bool) -> None:
         """Connect. `is_prompt`: for the least delay, and not for the most records."""
+
+    async def warm(self) -> None:
+        """Write until the connections are those of a producer that has run for a while."""
 
     async def close(self) -> None:
         """Send what is left, and end."""
@@ -91,8 +101,3 @@ class System(NamedTuple):
     """Whether it compiles itself while it runs, and so gets warm-up rounds."""
     can_be_slowed: bool = True
     """Whether it syncs through the C library (`slow_disk`)."""
-
-
-def key_of(value: bytes) -> bytes:
-    """Where a topic has many partitions, keys spread its records over all of them."""
-    return value[:16]

@@ -1,55 +1,45 @@
-"""Lets the systems of one setting take turns at each work, round by round.
-
-All their servers run meanwhile.
-"""
+"""Starts the contenders' servers, and has their client processes do a work once."""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, replace
-from functools import partial
-from itertools import count
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict, replace
+from http.client import HTTPConnection
+from itertools import count, cycle
 from pathlib import Path
-from statistics import median
 from typing import Any, Final, NamedTuple
 
 from bench.compare import processes
-from bench.compare.client import WARM_SECONDS, Found, Order
-from bench.compare.searches import highest_rate, is_warm
-from bench.compare.settings import MEMBERS, WORKS, Setting, Work
+from bench.compare.client import WARM_SECONDS, Order
+from bench.compare.rounds import Failed, Found
+from bench.compare.settings import MEMBERS, WORKS, Cluster, Setting, Work
 from bench.compare.slow_disk import Speed, slowed
 from bench.compare.system import Server, Skipped, System
-from bench.compare.systems import load
-from bench.other_load import ATTEMPTS, undisturbed
+from bench.compare.systems import load, on_nodes
 
-BYTES_MAX: Final = 200_000_000
+BYTES_MAX: Final = 100_000_000
+"""A contender stops sending after so many, since all that it writes stays on the disk."""
+FREE_BYTES_MIN: Final = 3_000_000_000
 FILLED_RECORDS: Final = 1_000_000
 """What there is to read, unless a system does not take so many within `FILL_SECONDS`."""
-FILLED_JOBS: Final = 200_000
+FILLED_JOBS: Final = 100_000
 FILLED_MODELS: Final = 40_000
-FILL_SECONDS: Final = 3.0
+FILL_SECONDS: Final = 2.0
 SETTLE_SECONDS: Final = 0.5
-"""For readers to subscribe, and for the members of a group to agree."""
-PROCESS_SECONDS_MAX: Final = 150.0
-
-
-class Plan(NamedTuple):
-    """How long and how often each work is measured."""
-
-    rounds: int = 3
-    seconds: float = 1.5
-    """For which records are sent in one round, unless `BYTES_MAX` of them are sent sooner."""
-    warm_seconds: float = 50.0
-    """The longest warm-up for one work."""
-    attempts: int = ATTEMPTS
+"""For the members of a group to agree."""
+PROCESS_SECONDS_MAX: Final = 60.0
+DIRECT_SECONDS_MAX: Final = 2.0
+FIRST_SECONDS: Final = 0.1
+"""Of the first time that a contender does a work, which does not count."""
 
 
 class Servers(NamedTuple):
@@ -58,39 +48,6 @@ class Servers(NamedTuple):
     server: Server
     pids: set[int]
     disk: Speed
-
-
-class Failed(Exception):
-    """A system has not done a work. The text says how."""
-
-
-@dataclass
-class Measured:
-    """One system at one work."""
-
-    setting: str
-    work: str
-    system: str
-    version: str
-    rounds: list[float]
-    """The result of each round, in the work's unit. A latency is the round's median."""
-    p99_ms: float | None
-    server_cpu_seconds: float
-    """Of all nodes, for a million records."""
-    client_cpu_seconds: float
-    memory_mib: float
-    """Of all nodes, afterwards."""
-    other_cores: float
-    """What other programs took meanwhile."""
-    p99_rounds: list[float]
-    warm_up: list[float]
-    """The results of the warm-up rounds."""
-    backfill_mb_per_second: float = 0.0
-
-    @property
-    def median(self) -> float:
-        """Of the rounds."""
-        return median(self.rounds)
 
 
 def _serve(system: System, directory: Path, setting: Setting, stack: ExitStack) -> Servers:
@@ -107,19 +64,38 @@ def _serve(system: System, directory: Path, setting: Setting, stack: ExitStack) 
 class Contender:
     """A system whose servers run. Its client processes and topics are reused across rounds and works."""
 
-    def __init__(self, name: str, servers: Servers, setting: Setting, stack: ExitStack) -> None:
-        self.name, self.system, self._setting = name, load(name), setting
+    def __init__(self, system: str, servers: Servers, setting: Setting, stack: ExitStack) -> None:
+        self.name, self.system = on_nodes(system, setting.nodes), load(system)
+        self._system_name, self._setting = system, setting
         self.server, self._started, self.disk = servers
         self._filled: dict[str, int] = {}
         self._numbers = count()
-        self._clients: list[subprocess.Popen[str]] = []
+        self._clients: dict[tuple[int, bool], subprocess.Popen[str]] = {}
+        """By position in a work, and whether it backfills, which permanently lowers its priority."""
         stack.callback(self._stop_clients)
 
-    def round(self, work: Work, seconds: float) -> Found:
-        """Do a work once."""
+    def can(self, work: Work) -> bool:
+        """Whether its client has the call for a work."""
+        return hasattr(self.system.client, work.call)
+
+    def measure(self, work: Work, seconds: float) -> Found:
+        """Do a work once. CPU time is in µs per record. Raises Failed."""
+        if shutil.disk_usage(Path.cwd()).free < FREE_BYTES_MIN:
+            raise SystemExit("The disk is nearly full. A resumed run starts with empty servers.")
+        syncs = self.disk.syncs
+        found = self._do(work, seconds)
+        if self._setting.sync_ms and work.is_latency and self.disk.syncs == syncs:
+            raise Failed("none of its syncs was slowed")
+        names = ["p50", "p99"] if work.is_latency else ["rate"]
+        figures = {name: found[name] for name in names + ["backfill"] * bool(work.backfills)}
+        records = found["records"]
+        if found["batches"]:
+            figures["batches"] = found["batches"] / records
+        used = {"servers": 1e6 * found["server_cpu"] / records, "clients": 1e6 * found["cpu"] / records}
+        return figures | used | {"memory_mib": found["memory"]}
+
+    def _do(self, work: Work, seconds: float) -> Found:
         size, producers = self._setting.size, self._setting.producers
-        if work.p99_ms_max:
-            return self._search(work, seconds)
         if work.purpose == "keyed":
             return self._keyed(work, seconds)
         if work.rate:
@@ -130,7 +106,7 @@ class Contender:
             for number in range(work.backfills):
                 topic = self._topic(WORKS["each"], f"backfill-{number}", 0)
                 orders.append(self._order(topic, WORKS["each"], "backfill", seconds=WARM_SECONDS + seconds))
-            return self._run(orders, SETTLE_SECONDS)
+            return self._run(orders)
         if work.purpose == "sent":
             topic, records = self._topic(work, "sent", 0), BYTES_MAX // size // producers
             return self._run(
@@ -153,22 +129,11 @@ class Contender:
     def _keyed(self, work: Work, seconds: float) -> Found:
         topic = self._topic(work, f"keyed-{work.partitions}", 0)
         if not work.rate:
-            records = BYTES_MAX // self._setting.size
+            records = BYTES_MAX // (work.size or self._setting.size)
             return self._run([self._order(topic, work, work.call, records=records, seconds=seconds)])
         records = int((WARM_SECONDS + seconds) * work.rate / work.producers) * work.producers
         reader = self._order(topic, work, work.call, records=records, rate=work.rate)
         return self._run([reader, *[reader._replace(call="offer_keyed")] * work.producers])
-
-    def _search(self, work: Work, seconds: float) -> Found:
-        tried: dict[int, Found] = {}
-
-        def passes(rate: int) -> bool:
-            tried[rate] = self._keyed(work._replace(rate=rate), seconds)
-            print(f"{self.name} at {rate:,}/s: p99 {tried[rate]['p99']:.1f} ms", file=sys.stderr)
-            return tried[rate]["p99"] < work.p99_ms_max
-
-        rate = highest_rate(passes)
-        return tried[rate or min(tried)] | {"rate": rate}
 
     def _topic(self, work: Work, name: str, records: int, seconds: float = FILL_SECONDS) -> str:
         """Make a topic and fill it, unless it is there."""
@@ -185,13 +150,19 @@ class Contender:
             name: value for name in ("partitions", "size", "producers") if (value := getattr(work, name))
         }
         setting = replace(self._setting, **overrides)
-        return Order(self.name, self.server.address, asdict(setting), topic, work.purpose, call, **more)
+        return Order(
+            self._system_name, self.server.address, asdict(setting), topic, work.purpose, call, **more
+        )
 
     def _run(self, orders: Sequence[Order], settle_seconds: float = 0.0) -> Found:
         """Have a process for each order, let all begin at once, and add up what they find."""
-        while len(self._clients) < len(orders):
-            self._clients.append(_start(self.server.python_path))
-        clients = self._clients[: len(orders)]
+        places = [(position, order.call == "backfill") for position, order in enumerate(orders)]
+        for place in set(places) - set(self._clients):
+            self._clients[place] = _start(self.server.python_path)
+        clients = [self._clients[place] for place in places]
+        first = orders[0]
+        uses_sdk = first.call != "small_batches"
+        is_writing = uses_sdk and first.purpose in ("sent", "keyed") and first.seconds > 0
         limit = threading.Timer(PROCESS_SECONDS_MAX, lambda: [client.kill() for client in clients])
         limit.start()
         try:
@@ -201,10 +172,12 @@ class Contender:
             _exchange(clients[together:], requests[together:])
             _exchange(clients[:together], requests[:together])
             time.sleep(settle_seconds)
+            batches = self._once_direct()["batches_in_total"] if is_writing else 0.0
             pids = processes.with_descendants(self._started)
             before, began = processes.cpu_seconds(pids), time.monotonic()
             lines = _exchange(clients, [""] * len(clients))
             used = processes.cpu_seconds(pids) - before
+            batches = _metrics(self.server)["batches_in_total"] - batches if is_writing else 0.0
         except (EOFError, BrokenPipeError):
             self._stop_clients()
             raise Failed(f"its client exited without a result in `{orders[0].call}`") from None
@@ -215,12 +188,37 @@ class Contender:
         total["backfill"] = sum(each.get("backfill", 0.0) for each in found)
         if "ended" in total:
             total["rate"] = total["records"] / (max(each["ended"] for each in found) - began)
-        return total | {"server_cpu": used, "memory": processes.memory_mib(pids)}
+        return total | {"server_cpu": used, "memory": processes.memory_mib(pids), "batches": batches}
+
+    def _once_direct(self) -> Counter[str]:
+        """Return the brokers' metrics when all producers have their direct connections."""
+        deadline = time.monotonic() + DIRECT_SECONDS_MAX
+        while True:
+            found = _metrics(self.server)
+            if not self.server.is_direct or found["direct_streams"] >= found["produce_streams"]:
+                return found
+            if time.monotonic() >= deadline:
+                self._stop_clients()
+                raise Failed("its producer's connections did not become direct")
+            time.sleep(0.05)
 
     def _stop_clients(self) -> None:
         while self._clients:
-            with suppress(BrokenPipeError), self._clients.pop() as client:
+            with suppress(BrokenPipeError), self._clients.popitem()[1] as client:
                 client.kill()
+
+
+def _metrics(server: Server) -> Counter[str]:
+    """Add up each metric over all brokers and labels."""
+    found: Counter[str] = Counter()
+    for address in server.metrics:
+        with closing(HTTPConnection(address, timeout=PROCESS_SECONDS_MAX)) as connection:
+            connection.request("GET", "/metrics")
+            for line in connection.getresponse().read().decode().splitlines():
+                if line.startswith("millpond_"):
+                    series, _, value = line.removeprefix("millpond_").rpartition(" ")
+                    found[series.partition("{")[0]] += float(value)
+    return found
 
 
 def _start(python_path: Sequence[str]) -> subprocess.Popen[str]:
@@ -241,109 +239,36 @@ def _exchange(clients: Sequence[subprocess.Popen[str]], lines: Sequence[str]) ->
     return responses
 
 
-def measure(
-    setting: Setting, names: Sequence[str], plan: Plan, skipped: dict[str, str]
-) -> Iterator[Measured]:
-    """Measure the systems of one setting in turns.
-
-    `skipped` gets the reasons for systems that are left out.
-    """
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=Path.cwd()) as directory, ExitStack() as stack:
-        contenders, running = [], {}
-        for number, name in enumerate(names):
-            try:
-                system = load(name)
-                if system.serve not in running:
-                    running[system.serve] = _serve(system, Path(directory, str(number)), setting, stack)
-                contenders.append(Contender(name, running[system.serve], setting, stack))
-            except Skipped as reason:
-                skipped[f"{name} ({setting})"] = str(reason)
-        for name in setting.works:
-            warm_ups: dict[Contender, list[float]] = {}
-            take_turns = partial(
-                _take_turns, setting, name, contenders, plan, warm_ups=warm_ups, skipped=skipped
-            )
-            found, other_cores = undisturbed(take_turns, plan.attempts)
-            for each, its in found.items():
-                yield _measured(setting, name, each, its, other_cores, warm_up=warm_ups.get(each, []))
+def start(
+    clusters: Iterable[Cluster], setting: Setting, directory: Path, stack: ExitStack
+) -> dict[Cluster, Contender]:
+    """Start the servers, which end with the stack. Print why a system is left out."""
+    contenders, running = {}, {}
+    for number, (name, nodes) in enumerate(clusters):
+        its = replace(setting, nodes=nodes)
+        try:
+            system = load(name)
+            if (shared := (system.serve, nodes)) not in running:
+                running[shared] = _serve(system, directory / str(number), its, stack)
+            contenders[name, nodes] = Contender(name, running[shared], its, stack)
+        except Skipped as reason:
+            print(f"SKIPPED {on_nodes(name, nodes)}: {reason}", flush=True)
+    return contenders
 
 
-def _result(work: Work, found: Found) -> float:
-    if work.call == "small_batches":
-        return 1e6 * found["server_cpu"] / found["records"]
-    return found["p50" if work.is_latency else "rate"]
-
-
-def _warm_up(contender: Contender, work: Work, plan: Plan, seconds_min: float) -> list[float]:
-    """Repeat a work until its results stop improving or the time is up, and return them.
-
-    It takes at least `seconds_min`, since noise can hide a slow improvement for several rounds.
-    """
-    if work.p99_ms_max:
-        work = WORKS["steady-12"]  # the same load, without a search in each round
-    work = work._replace(backfills=0)  # it would write tens of gigabytes
-    results: list[float] = []
-    deadline = time.monotonic() + plan.warm_seconds
-    earliest_end = time.monotonic() + seconds_min
-    while time.monotonic() < earliest_end or not is_warm([work.speed(each) for each in results]):
+def warm_up(rows: Mapping[str, Sequence[Contender]], seconds: float, warm_seconds: float) -> None:
+    """Have each contender do each work once, which creates and fills its topics. Then warm up the JVMs."""
+    turns = [(each, work) for work, contenders in rows.items() for each in contenders]
+    for each, work in turns:
+        _try(each, work, min(seconds, FIRST_SECONDS))
+    deadline = time.monotonic() + warm_seconds
+    for each, work in cycle([(each, work) for each, work in turns if each.system.needs_warming]):
         if time.monotonic() >= deadline:
-            print(f"NOT WARM: {contender.name} may still improve at {work.title}", flush=True)
-            break
-        results.append(_result(work, contender.round(work, plan.seconds)))
-    return results
+            return
+        _try(each, work, seconds)
 
 
-def _take_turns(
-    setting: Setting,
-    name: str,
-    contenders: Sequence[Contender],
-    plan: Plan,
-    *,
-    warm_ups: dict[Contender, list[float]],
-    skipped: dict[str, str],
-) -> dict[Contender, list[Found]]:
-    work = WORKS[name]
-    found = {each: [] for each in contenders if hasattr(each.system.client, work.call)}
-    for _ in range(plan.rounds):
-        for each, its in list(found.items()):
-            try:
-                if each.system.needs_warming and each not in warm_ups:
-                    is_server_warm = any(other.server is each.server for other in warm_ups)
-                    warm_ups[each] = _warm_up(
-                        each, work, plan, 0 if is_server_warm else plan.warm_seconds / 2
-                    )
-                syncs = each.disk.syncs
-                its.append(each.round(work, plan.seconds))
-                if setting.sync_ms and work.is_latency and each.disk.syncs == syncs:
-                    raise Failed("none of its syncs was slowed")
-            except Failed as reason:  # what the others have measured is worth keeping
-                skipped[f"{each.name} ({setting}, {name})"] = f"FAILED: {reason}"
-                del found[each]
-    return found
-
-
-def _measured(
-    setting: Setting,
-    work: str,
-    contender: Contender,
-    rounds: list[Found],
-    other_cores: float,
-    *,
-    warm_up: list[float],
-) -> Measured:
-    is_latency = WORKS[work].is_latency
-    return Measured(
-        setting=str(setting),
-        work=work,
-        system=contender.name,
-        version=contender.server.version,
-        rounds=[_result(WORKS[work], each) for each in rounds],
-        p99_ms=median(each["p99"] for each in rounds) if is_latency else None,
-        server_cpu_seconds=median(1e6 * each["server_cpu"] / each["records"] for each in rounds),
-        client_cpu_seconds=median(1e6 * each["cpu"] / each["records"] for each in rounds),
-        memory_mib=rounds[-1]["memory"],
-        other_cores=other_cores,
-        p99_rounds=[each["p99"] for each in rounds] if is_latency else [],
-        warm_up=warm_up,
-        backfill_mb_per_second=median(each["backfill"] for each in rounds),
-    )
+def _try(contender: Contender, work: str, seconds: float) -> None:
+    print(f"{time.strftime('%X')} warm-up: {work}, {contender.name}", flush=True)
+    with suppress(Failed):  # the rounds report it, if it fails again
+        contender.measure(WORKS[work], seconds)

@@ -55,7 +55,7 @@ def alone(app: ModuleType, seconds: float, pause_seconds: float = PAUSE_SECONDS)
         times_ms.append(1000 * (time.perf_counter() - began))
         time.sleep(pause_seconds)
     p99_ms = quantiles(times_ms, n=100, method="inclusive")[-1]
-    return {"jobs": len(times_ms), "median_ms": median(times_ms), "p99_ms": p99_ms}
+    return {"jobs": len(times_ms), "p50": median(times_ms), "p99": p99_ms}
 
 
 def _rate(run: Callable[[list[Order]], list[Order]], count: int, threads: int, seconds: float) -> Found:

@@ -137,4 +137,18 @@ YARDSTICKS: Final = {
         "millpond", partial(_on_millpond, brokers=3, name="earlier"), _MILLPOND
     ),
 }
-"""An earlier release of this product. They take part only when they are named."""
+"""An earlier release of this product."""
+
+PEERS: Final = ("Dramatiq on Redis", "Celery on Redis")
+_USUAL: Final = ("earlier", OURS, "Dramatiq on Redis", "millpond, three brokers")
+PUBLISHED: Final = {
+    "many": (*_USUAL, "earlier, three brokers"),  # Celery would take half a minute for each round
+    "each": (*_USUAL, "Celery on Redis"),
+    "alone": (*_USUAL, "Celery on Redis"),
+}
+"""The works of `make figures`, and their contenders."""
+TITLES: Final = {
+    "many": "jobs, 1,000 per call",
+    "each": "jobs, one per call",
+    "alone": "latency from `enqueue` to result",
+}

@@ -1,7 +1,8 @@
 """Jobs per second with `order`, compared with a limit of 1: `python -m bench.tasks.ordered`.
 
 Empty jobs are spread evenly over the values, and enqueued by 100 concurrent callers. Then a worker starts in
-this process, with one broker, and runs them all.
+this process, with one broker, and runs them all. `order` costs more, because each job's start and end are
+commits of its owner.
 """
 
 from __future__ import annotations

@@ -8,10 +8,16 @@ from typing import Final
 from bench.compare.system import Skipped, System
 
 OURS: Final = "millpond"
+EARLIER: Final = "earlier"
 PEERS: Final = {"Kafka": "kafka", "NATS": "nats", "Redis": "redis", "RabbitMQ": "rabbitmq"}
-YARDSTICKS: Final = {"earlier": "earlier", "bare gRPC": "bare_grpc"}
+YARDSTICKS: Final = {EARLIER: "earlier", "bare gRPC": "bare_grpc"}
 VARIANTS: Final = {"gRPC only": "grpc_only", "Kafka unsynced": "kafka_unsynced"}
 MODULES: Final = {OURS: "ours", **PEERS, **VARIANTS, **YARDSTICKS}
+
+
+def on_nodes(system: str, nodes: int) -> str:
+    """Name a contender."""
+    return {1: system, 3: f"{system}, three brokers"}[nodes]
 
 
 def load(name: str) -> System:

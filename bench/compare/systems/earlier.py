@@ -23,7 +23,11 @@ def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
     except NoHistory as missing:
         raise Skipped(str(missing)) from None
     cluster = stack.enter_context(UpgradedCluster(directory, setting.nodes, directory / "data"))
-    return Server({"bootstrap": cluster.bootstrap}, COMMIT, [str(directory / source) for source in SOURCES])
+    paths = [str(directory / source) for source in SOURCES]
+    metrics = [cluster.http_address(node) for node in range(setting.nodes)]
+    return Server(
+        {"bootstrap": cluster.bootstrap, "source": paths[0]}, COMMIT, paths, metrics, is_direct=True
+    )
 
 
 SYSTEM = System(serve, Millpond)

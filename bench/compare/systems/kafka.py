@@ -24,7 +24,7 @@ from bench.compare.system import (
     Server,
     Skipped,
     System,
-    key_of,
+    Writer,
 )
 from bench.kafka import CLUSTER_ID, JARS, JAVA
 
@@ -119,16 +119,16 @@ class Kafka(Client):
         self._producer.poll(0)
 
     async def send_each(self, parts: Parts) -> None:
-        produce, topic, has_keys = self._producer.produce, self.topic, self.setting.partitions > 1
+        produce, topic = self._producer.produce, self.topic
         for part in parts:
             for value in part:
-                while True:
-                    try:
-                        produce(topic, value, key_of(value)) if has_keys else produce(topic, value)
-                        break
-                    except BufferError:
-                        self._producer.poll(0.001)
+                try:
+                    produce(topic, value)
+                except BufferError:
+                    self._produce(None, value)
         self._flush()
+
+    send_many = send_each  # the client has no call for many records
 
     def _flush(self) -> None:
         while self._producer.flush(QUIET_SECONDS):
@@ -191,7 +191,7 @@ class Kafka(Client):
             self._producer.produce(self.topic, b"0", partition=partition)
         self._flush()
 
-    def _produce(self, key: bytes, value: bytes, headers: dict[str, bytes] | None = None) -> None:
+    def _produce(self, key: bytes | None, value: bytes, headers: dict[str, bytes] | None = None) -> None:
         while True:
             try:
                 return self._producer.produce(self.topic, value, key, headers=headers)
@@ -200,13 +200,15 @@ class Kafka(Client):
 
     async def send_keyed(self, parts: KeyedParts) -> None:
         produce, topic = self._producer.produce, self.topic
-        for part in parts:
-            for key, value in part:
+        for keys, values in parts:
+            for key, value in zip(keys, values, strict=True):
                 try:
                     produce(topic, value, key)
                 except BufferError:
                     self._produce(key, value)
         self._flush()
+
+    send_keyed_many = send_keyed
 
     async def offer_keyed(self, key: bytes, value: bytes) -> None:
         self._produce(key, value)
@@ -220,14 +222,22 @@ class Kafka(Client):
         )
         await self._follow(consumer, note)
 
-    def model_writer(self) -> Callable[[Iterable[list[ModelRecord]]], None]:
+    def model_writer(self) -> Writer:
+        return self._writer(lambda invoice: invoice.model_dump_json().encode())
+
+    def dict_writer(self) -> Writer:
+        import orjson  # noqa: PLC0415 - only the benchmark's target installs it
+
+        return self._writer(orjson.dumps)
+
+    def _writer(self, encode: Callable[[Any], bytes]) -> Writer:
         self._producer = Producer(self._options | {"compression.type": "lz4"})
         self._await_topic()
 
-        def write(parts: Iterable[list[ModelRecord]]) -> None:
+        def write(parts: Iterable[list[Any]]) -> None:
             for part in parts:
                 for key, invoice, headers in part:
-                    self._produce(key, invoice.model_dump_json().encode(), headers)
+                    self._produce(key, encode(invoice), headers)
             self._flush()
 
         return write

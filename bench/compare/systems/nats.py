@@ -17,7 +17,7 @@ from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolic
 
 from bench.compare.processes import START_SECONDS_MAX, output, ports, program, running, until_listening
 from bench.compare.settings import Setting
-from bench.compare.system import TOGETHER, Client, Note, Parts, Server, Skipped, System
+from bench.compare.system import TOGETHER, Client, Note, Parts, Server, System
 
 FETCH_SECONDS: Final = 0.5
 UNDER_WAY_MAX: Final = 4_000
@@ -25,8 +25,6 @@ UNDER_WAY_MAX: Final = 4_000
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
-    if setting.partitions > 1:
-        raise Skipped("a stream has no partitions")
     server, nodes, found = program("nats-server"), setting.nodes, ports(2 * setting.nodes)
     routes = ", ".join(f"nats://127.0.0.1:{port}" for port in found[nodes:])
     for node in range(nodes):

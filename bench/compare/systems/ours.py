@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
+from typing import Any, Final
 
 import millpond
 import millpond.sync
@@ -22,23 +23,26 @@ from bench.compare.system import (
     Parts,
     Server,
     System,
-    key_of,
+    Writer,
 )
 from millpond.testing import LocalCluster
+
+WARM_REQUESTS: Final = 10
+"""A broker offers a direct connection after 16 requests and responses."""
 
 
 def serve(
     directory: Path, setting: Setting, stack: ExitStack, config: dict[str, int] | None = None
 ) -> Server:
     cluster = stack.enter_context(LocalCluster(brokers=setting.nodes, data_dir=directory, config=config))
-    return Server({"bootstrap": cluster.bootstrap}, millpond.__version__)
+    metrics = [cluster.http_address(node) for node in range(setting.nodes)]
+    return Server({"bootstrap": cluster.bootstrap}, millpond.__version__, (), metrics, is_direct=not config)
 
 
-class Sender(Client):
-    """The calls that send many records."""
-
+class Millpond(Client):
     async def open(self, *, is_prompt: bool) -> None:
         del is_prompt  # one producer serves both purposes
+        assert millpond.__file__.startswith(self.address.get("source", "")), "the SDK is of another release"
         self._stack = AsyncExitStack()
         self._client = await self._stack.enter_async_context(millpond.connect(self.address["bootstrap"]))
         self._producer = await self._stack.enter_async_context(self._client.producer())
@@ -51,33 +55,24 @@ class Sender(Client):
         config = {"flush": "commit" if self.setting.sync else "interval"}
         await self._client.admin.create_topic(self.topic, partitions=partitions, config=config, timeout=120)
 
+    async def warm(self) -> None:
+        topic = await self._client.admin.describe_topic(self.topic)
+        for _ in range(WARM_REQUESTS):
+            for partition in _one_for_each_leader(topic):
+                await self._producer.enqueue(self.topic, b"0", partition=partition)
+            await self._producer.flush()
+
     async def send_each(self, parts: Parts) -> None:
-        # The call that does not wait, as Kafka's `produce` does not.
-        send, has_keys = self._producer.topic(self.topic).send_nowait, self.setting.partitions > 1
+        enqueue, topic = self._producer.enqueue, self.topic
         for part in parts:
             for value in part:
-                while True:
-                    try:
-                        send(value, key=key_of(value)) if has_keys else send(value)
-                        break
-                    except millpond.errors.BufferFull:
-                        await self._producer.room()
+                await enqueue(topic, value)
         await self._producer.flush()
 
     async def send_many(self, parts: Parts) -> None:
-        under_way = None
-        for part in parts:  # the next call is made while the last one waits for its acknowledgements
-            keys = list(map(key_of, part)) if self.setting.partitions > 1 else None
-            last, under_way = (
-                under_way,
-                asyncio.create_task(self._producer.send_many(self.topic, part, keys=keys)),
-            )
-            if last is not None:
-                await last
-        await under_way
+        for part in parts:
+            await self._producer.send_many(self.topic, part)
 
-
-class Millpond(Sender):
     async def send(self, value: bytes) -> None:
         await self._producer.send(self.topic, value)
 
@@ -133,14 +128,14 @@ class Millpond(Sender):
         await self._producer.flush()
 
     async def send_keyed(self, parts: KeyedParts) -> None:
-        for part in parts:
-            for key, value in part:
-                await self._producer.enqueue(self.topic, value, key=key)
+        enqueue, topic = self._producer.enqueue, self.topic
+        for keys, values in parts:
+            for key, value in zip(keys, values, strict=True):
+                await enqueue(topic, value, key=key)
         await self._producer.flush()
 
     async def send_keyed_many(self, parts: KeyedParts) -> None:
-        for part in parts:
-            keys, values = zip(*part, strict=True)
+        for keys, values in parts:
             await self._producer.send_many(self.topic, values, keys=keys)
 
     async def offer_keyed(self, key: bytes, value: bytes) -> None:
@@ -158,13 +153,25 @@ class Millpond(Sender):
 
         return await open_requests(self.address["bootstrap"], self.topic, value, self._stack)
 
-    def model_writer(self) -> Callable[[Iterable[list[ModelRecord]]], None]:
+    def model_writer(self) -> Writer:
+        return self._writer(Invoice)
+
+    def dict_writer(self) -> Writer:
+        return self._writer(dict)
+
+    def _writer(self, kind: type) -> Writer:
         stack = ExitStack()
         self._stack.push_async_callback(asyncio.to_thread, stack.close)
         client = stack.enter_context(millpond.sync.connect(self.address["bootstrap"]))
-        producer = stack.enter_context(client.producer(value_serializer=Invoice, compression="lz4"))
+        producer = stack.enter_context(client.producer(value_serializer=kind, compression="lz4"))
+        if self.purpose == "keyed":  # nobody reads these tombstones
+            topic = client.admin.describe_topic(self.topic)
+            for _ in range(WARM_REQUESTS):
+                for partition in _one_for_each_leader(topic):
+                    producer.enqueue(self.topic, None, key=b"warm", partition=partition)
+                producer.flush()
 
-        def write(parts: Iterable[list[ModelRecord]]) -> None:
+        def write(parts: Iterable[list[Any]]) -> None:
             for part in parts:
                 for key, invoice, headers in part:
                     producer.enqueue(self.topic, invoice, key=key, headers=headers)
@@ -179,6 +186,10 @@ class Millpond(Sender):
         ):
             for record in consumer:
                 yield record.key, record.value, record.headers
+
+
+def _one_for_each_leader(topic: Any) -> Iterable[int]:
+    return {each.leader: each.partition for each in topic.partitions}.values()
 
 
 SYSTEM = System(serve, Millpond)

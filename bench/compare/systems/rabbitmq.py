@@ -19,14 +19,12 @@ from pika.adapters.asyncio_connection import AsyncioConnection
 
 from bench.compare.processes import output, ports, program, running, until, until_listening
 from bench.compare.settings import Setting
-from bench.compare.system import QUIET_SECONDS, TOGETHER, Client, Note, Parts, Server, Skipped, System
+from bench.compare.system import QUIET_SECONDS, TOGETHER, Client, Note, Parts, Server, System
 
 PERSISTENT: Final = pika.BasicProperties(delivery_mode=pika.DeliveryMode.Persistent)
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
-    if setting.partitions > 1:
-        raise Skipped("a queue has no partitions")
     server = program("rabbitmq-server", "/usr/lib/rabbitmq/bin/rabbitmq-server")
     control = program("rabbitmqctl", "/usr/lib/rabbitmq/bin/rabbitmqctl")
     nodes = setting.nodes

@@ -23,8 +23,6 @@ BLOCK_MS: Final = 100
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
-    if setting.partitions > 1:
-        raise Skipped("a stream has no partitions")
     server, found = program("redis-server"), ports(setting.nodes)
     version = output(server, "--version").partition("v=")[2].split()[0]
     if setting.nodes > 1 and setting.sync and tuple(map(int, version.split(".")[:2])) < (7, 2):

@@ -1,181 +1,211 @@
-"""`make figures` keeps good rows, repeats and marks disturbed ones, and its searches converge."""
+"""`make figures` alternates its contenders, repeats disturbed rounds, and publishes only a complete run."""
 
+import argparse
 import itertools
 import json
 import sys
 from dataclasses import asdict
+from functools import partial
+from pathlib import Path
 
 import pytest
 
-from bench import other_load, targets
-from bench.compare import __main__ as compare
-from bench.compare import page, searches
-from bench.compare.settings import PUBLISHED, WORKS, Setting
-from bench.compare.turns import Measured
+from bench import targets
+from bench.compare import page, report, rounds
+from bench.compare.rounds import ROUNDS, Failed, Round, Run
+from bench.compare.settings import PUBLISHED, WORKS
+from bench.compare.systems import on_nodes
 from bench.targets import Target
+from bench.tasks import contenders as tasks
+
+THREE = "millpond, three brokers"
+BLOCKS = ("conditions", "Kafka", "Kafka unsynced", "others", "footprint", "targets", *tasks.PEERS)
+
+
+class Bench:
+    """Contenders `a`, `b` and `c`, whose rate is the number of the call, on a machine that the test sets."""
+
+    def __init__(self):
+        self.calls = []
+        self.loops_ms = []
+        self.other_cores = []
+        self.raised = {}
+
+    def measure(self, *flags, works=("keyed",)):
+        parser = argparse.ArgumentParser()
+        rounds.add_options(parser, repeat_seconds=1e9)
+        given = parser.parse_args(["--json", "run.json", *flags])
+        rows = {work: {name: partial(self._once, work, name) for name in "abc"} for work in works}
+        rounds.measure(rounds.begin(given), rows, (), given)
+        return Run.load(Path("run.json"))
+
+    def _once(self, work, name):
+        self.calls.append((work, name))
+        if error := self.raised.get(len(self.calls)):
+            raise error
+        return {"rate": len(self.calls)}
+
+
+@pytest.fixture
+def bench(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    made = Bench()
+    monkeypatch.setattr(rounds, "_until_quiet", lambda _: None)
+    monkeypatch.setattr(rounds, "loop_ms", lambda: made.loops_ms.pop(0) if made.loops_ms else 50)
+    monkeypatch.setattr(
+        rounds.OtherLoad, "cores", lambda _: made.other_cores.pop(0) if made.other_cores else 0
+    )
+    return made
+
+
+def test_works_alternate_and_each_round_begins_with_another_contender(bench):
+    bench.measure("--rounds", "3", works=("keyed", "unkeyed"))
+    assert [work for work, _ in bench.calls[::3]] == ["keyed", "unkeyed"] * 3
+    assert "".join(name for work, name in bench.calls if work == "keyed") == "abcbcacab"
 
 
 @pytest.mark.parametrize(
-    ("loads", "expected"),
+    ("loops_ms", "other_cores", "attempts", "kept"),
     [
-        ([0.0], (1, 0.0)),
-        ([0.4, 0.05], (2, 0.05)),
-        ([0.4, 0.3, 0.2, 0.0], (3, 0.2)),
-        ([0.4, 0.2, 0.3], (2, 0.2)),
+        ([50, 54], [], 1, 1),
+        ([50, 60], [], 2, 2),
+        ([60, 50], [], 2, 2),
+        ([], [0.4], 2, 2),
+        ([50, 90, 50, 60, 50, 70], [], 3, 2),
     ],
 )
-def test_only_a_disturbed_row_is_repeated_and_at_most_twice(monkeypatch, loads, expected):
-    remaining = iter(loads)
-    monkeypatch.setattr(other_load.OtherLoad, "__init__", lambda _: None)
-    monkeypatch.setattr(other_load.OtherLoad, "cores", lambda _: next(remaining))
-    attempts = itertools.count(1)
-    assert other_load.undisturbed(lambda: next(attempts)) == expected
+def test_a_disturbed_round_is_repeated_at_most_twice_and_the_steadiest_is_kept(
+    bench, loops_ms, other_cores, attempts, kept
+):
+    bench.loops_ms, bench.other_cores = list(loops_ms), list(other_cores)
+    run = bench.measure("--rounds", "1")
+    assert len(bench.calls) == 3 * attempts
+    assert run.figures("keyed", "c", "rate") == [3 * kept]
 
 
-@pytest.mark.parametrize("limit", [130, 999, 1_000, 37_000])
-def test_the_search_finds_a_rate_just_below_the_limit(limit):
-    assert limit / searches.RATE_PRECISION <= searches.highest_rate(lambda rate: rate <= limit) <= limit
+def test_no_round_is_repeated_once_the_time_for_repeats_is_spent(bench):
+    bench.loops_ms = [50, 90]
+    assert bench.measure("--rounds", "1", "--repeat-seconds", "0").rounds[0].disturbance > 1
+    assert len(bench.calls) == 3
 
 
-def test_the_search_ends_if_every_rate_passes_or_fails():
-    assert searches.highest_rate(lambda _: False) == 0
-    assert searches.highest_rate(lambda _: True) == searches.RATE_MAX
+def test_a_resumed_run_measures_only_missing_and_failed_rounds(bench):
+    bench.raised = {4: Failed("no result"), 8: KeyboardInterrupt()}
+    with pytest.raises(KeyboardInterrupt):
+        bench.measure("--rounds", "3")
+    with pytest.raises(SystemExit):
+        report.finish(Run.load(Path("run.json")))
+    run = bench.measure("--rounds", "3", "--resume")
+    assert run.figures("keyed", "a", "rate") == [1, 11, 13]
+    report.finish(run)
 
 
-def test_a_warm_up_ends_only_after_several_rounds_without_improvement():
-    speeds = [10, 20, 15, 19, 30, 29, 30.5, 28]
-    assert [count for count in range(9) if searches.is_warm(speeds[:count])] == [8]
+@pytest.mark.parametrize(("model", "seconds"), [("an abacus", "1"), ("CPU", "2")])
+def test_a_run_is_not_resumed_on_another_machine_or_with_other_options(bench, monkeypatch, model, seconds):
+    monkeypatch.setattr(rounds, "machine", lambda: {"model": "CPU"})
+    before = bench.measure("--rounds", "1", "--seconds", "1")
+    monkeypatch.setattr(rounds, "machine", lambda: {"model": model})
+    with pytest.raises(SystemExit):
+        bench.measure("--resume", "--seconds", seconds)
+    assert Run.load(Path("run.json")) == before
+
+
+def test_ratios_are_paired_by_round_and_a_lower_latency_is_faster(tmp_path):
+    run = Run({}, {})
+    for number, (ours, theirs) in enumerate([(10, 5), (40, 10), (30, 60)]):
+        results = {"millpond": {"rate": ours, "p50": ours}, "earlier": {"rate": theirs, "p50": theirs}}
+        run.keep(Round("work", number, results, {}, [50, 50], 0))
+    run.save(tmp_path / "run.json")
+    saved = json.loads((tmp_path / "run.json").read_text())["ratios"]
+    found = {each["figure"]: (each["min"], each["median"], each["max"]) for each in saved}
+    assert found == {"rate": (0.5, 2, 4), "p50": (0.25, 0.5, 2)}
+
+
+def made_up(contenders, latencies):
+    """Every figure is 1."""
+    run = Run({"cores": 2, "model": "CPU", "python": "3", "python_is_optimized": True}, {})
+    for number, (work, names) in itertools.product(range(ROUNDS), contenders.items()):
+        figures = ("p50", "p99") if work in latencies else ("rate",)
+        results = {name: dict.fromkeys((*figures, "backfill", "servers", "memory_mib"), 1) for name in names}
+        run.keep(Round(work, number, results, {}, [47, 47], 0))
+    return run
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    """Every result is 1, with a p99 of 2. `publish` writes them to copies of the README and the page."""
-    monkeypatch.chdir(tmp_path)
-    for name in "PAGE", "README":
-        (tmp_path / name).write_text(getattr(page, name).read_text())
+    """A complete comparison. `publish` writes it to pages that have only the generated blocks."""
+    monkeypatch.setattr(page, "RESULTS", tmp_path)
+    for name, blocks in ("PAGE", BLOCKS), ("README", ["figures"]):
+        (tmp_path / name).write_text("".join(f"<!-- {it} -->\n<!-- end of {it} -->\n" for it in blocks))
         monkeypatch.setattr(page, name, tmp_path / name)
-    common = {"version": "1", "rounds": [1], "other_cores": 0, "server_cpu_seconds": 1, "memory_mib": 1}
-    return {
-        (str(setting), work, system): common
-        | {"setting": str(setting), "work": work, "system": system}
-        | {"p99_ms": 2 if WORKS[work].is_latency else None, "backfill_mb_per_second": 1}
-        for setting in PUBLISHED
-        for work in setting.works
-        for system in setting.systems
-    }
+    contenders = {work: [on_nodes(*each) for each in its] for work, its in PUBLISHED.items()}
+    return made_up(contenders, [name for name, work in WORKS.items() if work.is_latency])
 
 
 def publish(run, *reached):
-    machine = {"cores": 2, "model": "CPU", "python": "3", "python_is_optimized": True}
-    page.COMPARED.write_text(json.dumps({"measured": [*run.values()], "machine": machine}))
-    page.targets.FILE.write_text(json.dumps([*map(asdict, reached)]))
+    run.save(page.RESULTS / "compare.json")
+    made_up(tasks.PUBLISHED, ["alone"]).save(page.RESULTS / "tasks.json")
+    met = [Target("asked", "measured", "how", is_met=True, work=work) for work in targets.WORKS]
+    (page.RESULTS / "targets.json").write_text(json.dumps([*map(asdict, (*met, *reached))]))
     page.main()
 
 
+def set_figure(run, work, name, figure, values):
+    for each, value in zip((each for each in run.rounds if each.work == work), itertools.cycle(values)):
+        each.results[name][figure] = value
+
+
 def rows_with(path, cell):
-    return [line.split(" | ") for line in path.read_text().splitlines() if cell in line]
+    return [line.strip("| ").split(" | ") for line in path.read_text().splitlines() if cell in line]
 
 
-def test_the_readme_the_tables_and_the_targets_show_the_same_results(run):
-    run[str(Setting(3)), "each", "millpond"]["rounds"] = [777_000]
-    run[str(Setting(3)), "steady-12", "millpond"]["p99_ms"] = 77
-    run[str(Setting(1)), "steady-12", "millpond"]["p99_ms"] = 7.7
+def test_the_readme_and_the_page_show_the_same_ratios_with_their_range(run):
+    set_figure(run, "keys-12", "Kafka", "rate", [1000])
+    set_figure(run, "keys-12", "millpond", "rate", [400, 440, 900])
+    set_figure(run, "keys-12", THREE, "rate", [330])
     publish(run)
-    assert [row[1:3] for row in rows_with(page.README, "77 ms")] == [["1.0 ms, 7.7 ms", "1.0 ms, 77 ms |"]]
-    assert [row[1:3] for row in rows_with(page.PAGE, "780,000/s")] == [
-        ["780,000/s", "1.0/s"],
-        ["780,000/s", "yes"],
+    (row,) = rows_with(page.README, "440/s")
+    assert row[1:] == ["0.44 (0.40 to 0.90)", "0.33 (0.33 to 0.33)", "440/s", "330/s", "1,000/s"]
+    assert row in rows_with(page.PAGE, "440/s")
+    assert "47 (47 to 47) ms" in page.README.read_text()
+
+
+def test_the_page_has_all_targets_and_the_readme_names_only_the_missed_ones(run):
+    set_figure(run, "steady-12", "millpond", "p99", [7.7])
+    set_figure(run, "steady-12", THREE, "p99", [88])
+    publish(run, Target("quick", "at 7/s", "how", is_met=False))
+    verdicts = [rows_with(page.PAGE, f"| {it} |")[0][2] for it in ("7.7 ms", "88 ms", "at 7/s")]
+    assert verdicts == ["yes", "**no**", "**no**"]
+    assert [f"({it})" in page.README.read_text() for it in ("7.7 ms", "88 ms", "at 7/s")] == [
+        False,
+        True,
+        True,
     ]
 
 
-def test_a_latency_target_shows_its_highest_rate_and_the_readme_names_only_a_miss(run):
-    run[str(Setting(1)), "highest-rate", "millpond"]["rounds"] = [2_200]
-    run[str(Setting(3)), "highest-rate", "millpond"]["rounds"] = [1_900]
-    publish(run)
-    assert [row[2] for row in rows_with(page.PAGE, "up to 2,200/s")] == ["yes"]
-    assert [row[2] for row in rows_with(page.PAGE, "up to 1,900/s")] == ["**no**"]
-    assert [rate in page.README.read_text() for rate in ("2,200/s", "1,900/s")] == [False, True]
-
-
-def test_an_incomplete_run_changes_no_page(run):
+@pytest.mark.parametrize("name", ["millpond", THREE, "Kafka"])
+def test_a_run_that_lacks_one_round_changes_no_page(run, name):
     before = page.PAGE.read_text(), page.README.read_text()
-    del run[str(Setting(3)), "read", "millpond"]
+    del next(each for each in run.rounds if each.work == "read").results[name]
     with pytest.raises(SystemExit):
         publish(run)
     assert (page.PAGE.read_text(), page.README.read_text()) == before
 
 
-def test_a_disturbed_row_is_published_with_a_mark_and_no_other_row_is(run):
+def test_another_system_is_left_out_if_it_lacks_a_round(run):
+    del next(each for each in run.rounds if each.work == "each").results["NATS"]
     publish(run)
-    marks_before = page.PAGE.read_text().count(page.DISTURBED)
-    assert [page.LEGEND in path.read_text() for path in (page.PAGE, page.README)] == [False, False]
-    run[str(Setting(3)), "columns", "millpond"] |= {"rounds": [777_000], "other_cores": 0.4}
-    publish(run)
-    marked = f"780,000/s {page.DISTURBED}"
-    assert [row[1] for row in rows_with(page.PAGE, "780,000/s")] == [marked, marked]  # also as a target
-    assert page.PAGE.read_text().count(page.DISTURBED) == marks_before + 3  # with the legend
-    assert len(rows_with(page.README, marked)) == 2
-    assert [page.LEGEND in path.read_text() for path in (page.PAGE, page.README)] == [True, True]
+    assert [name in page.PAGE.read_text() for name in ("NATS", "RabbitMQ")] == [False, True]
 
 
-def test_each_target_has_its_hardware_and_a_missed_one_is_shown_as_missed(run):
-    run[str(Setting(3)), "columns", "millpond"]["rounds"] = [600_000]
-    publish(run, Target("quick", "at 7/s", "how", is_met=False, other_cores=0.4, hardware="an abacus"))
-    assert rows_with(page.PAGE, "600,000/s")[-1][2:4] == ["**no**", "2 virtual cores (CPU)"]
-    assert rows_with(page.PAGE, "at 7/s")[0][1:4] == [f"at 7/s {page.DISTURBED}", "**no**", "an abacus"]
-    assert len(rows_with(page.README, f"quick (at 7/s {page.DISTURBED})")) == 1
-
-
-def compare_with(monkeypatch, result, loads, *flags):
-    """Run `bench.compare` with made-up results. Return the works that it measures, and the saved results."""
-    measured = []
-
-    def measure(setting, names, *_):
-        for work in setting.works:
-            measured.append(work)
-            for name in names:
-                yield Measured(str(setting), work, name, "1", [result], 1, 1, 1, 1, loads[work], [1], [])
-
-    monkeypatch.setattr(compare, "measure", measure)
-    command = ["compare", "--nodes", "1", "--systems", "millpond", "Kafka", "--works", *loads, *flags]
-    monkeypatch.setattr(sys, "argv", command)
-    compare.main()
-    saved = json.loads(page.COMPARED.read_text())["measured"]
-    return measured, [(each["work"], *each["rounds"]) for each in saved]
-
-
-def test_a_second_pass_measures_only_disturbed_and_missing_rows_and_keeps_the_better(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    compare_with(monkeypatch, 1, {"each": 0.0, "read": 0.4, "jobs": 0.2})
-    loads = {"each": 0.0, "read": 0.0, "jobs": 0.3, "columns": 0.0}
-    measured, saved = compare_with(monkeypatch, 2, loads, "--again")
-    assert measured == ["read", "jobs", "columns"]
-    assert saved[::2] == saved[1::2] == [("each", 1), ("read", 2), ("jobs", 1), ("columns", 2)]
-    assert compare_with(monkeypatch, 3, loads)[0] == [*loads]
-
-
-def test_a_second_pass_does_not_mix_two_machines(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    compare_with(monkeypatch, 1, {"each": 0.4})
-    before = page.COMPARED.read_text()
-    monkeypatch.setattr(compare, "machine", lambda: {"model": "an abacus"})
-    with pytest.raises(SystemExit):
-        compare_with(monkeypatch, 2, {"each": 0.0}, "--again")
-    assert page.COMPARED.read_text() == before
-
-
-def test_a_second_pass_repeats_only_disturbed_targets(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    numbers, loads = itertools.count(1), iter([0.0, 0.4, 0.0])
+def test_resumed_targets_measure_only_what_is_missing(tmp_path, monkeypatch):
+    numbers, path = itertools.count(1), tmp_path / "targets.json"
 
     async def work():
         return [Target("asked", str(next(numbers)), "how", is_met=True)]
 
-    monkeypatch.setattr(targets, "WORKS", {"quiet": work, "noisy": work})
-    monkeypatch.setattr(targets, "undisturbed", lambda measure: (measure(), next(loads)))
-    for flags in [], ["--again"]:
-        monkeypatch.setattr(sys, "argv", ["targets", *flags])
+    monkeypatch.setattr(targets, "WORKS", {"first": work, "second": work})
+    for names in ["first"], []:
+        monkeypatch.setattr(sys, "argv", ["targets", *names, "--resume", "--json", str(path)])
         targets.main()
-    saved = json.loads(targets.FILE.read_text())
-    assert [(each["measured"], each["other_cores"]) for each in saved] == [("1", 0.0), ("3", 0.0)]
-    assert all(each["hardware"] for each in saved)
+    assert [(each.work, each.measured) for each in targets.load(path)] == [("first", "1"), ("second", "2")]
