@@ -205,6 +205,22 @@ def test_a_task_that_only_yields_fills_its_batches_for_a_limited_time():
     assert not program.is_filling
 
 
+def test_a_task_gets_a_whole_turn_and_the_current_time_after_others_have_run(monkeypatch):
+    program = Program()
+    send_until_yield(program)
+    program.loop.now += YIELD_SECONDS
+    yielding = program.inner.enqueue(TOPIC, b"v", partition=0)
+    yielding.send(None)
+    program.loop.run_once()
+    program.loop.now += 2 * YIELD_SECONDS  # another task works
+    monkeypatch.setattr("time.time_ns", Mock(return_value=1000 * 1_000_000))
+    with pytest.raises(StopIteration):
+        yielding.send(None)
+    with pytest.raises(StopIteration) as returned:  # without yielding
+        program.inner.enqueue(TOPIC, b"v", partition=0).send(None)
+    assert returned.value.value._batch.records().timestamps[-1] == 1000
+
+
 def test_the_batches_of_a_task_leave_as_soon_as_it_pauses():
     program = Program()
     send_until_yield(program)
