@@ -138,6 +138,17 @@ async def test_send_many_takes_headers_one_timestamp_and_one_partition(
     assert [dict(record.headers) for record in records] == [{"h": b"1"}, {}]
 
 
+async def test_send_many_sends_nothing_if_its_partitioner_raises_stop_iteration(
+    client: millpond.Client, topic: str
+) -> None:
+    plan = iter([0, 1])
+    async with client.producer() as producer:
+        with pytest.raises(RuntimeError) as caught:
+            await producer.send_many(topic, [b"v"] * 3, partition=lambda *_: next(plan))
+    assert isinstance(caught.value.__cause__, StopIteration)
+    assert await records_of(client, topic) == []
+
+
 async def test_a_partition_is_a_number_or_a_function(client: millpond.Client, topic: str) -> None:
     def last(key: bytes | None, value: bytes | None, partitions: int) -> int:
         assert (key, value) == (b"k", b"v")
