@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from typing import Final
 
 import bench.wide
-from bench.wide import customers, jobs, queues, streams
+from bench.wide import customers, jobs, models, queues, streams
 from bench.wide.stage import Cost, Stage
 
 GROUPS: Final[dict[str, Callable[[Stage, int], None]]] = {
@@ -19,6 +19,7 @@ GROUPS: Final[dict[str, Callable[[Stage, int], None]]] = {
         *(queues.workers, queues.failures, queues.blocked_keys),
         *(jobs.jobs, jobs.job_backlogs, jobs.embedded_jobs, jobs.embedded_job_backlogs),
         *(customers.customer_keys, customers.customer_jobs),
+        *(models.handlers, models.searches, models.grown_topics, models.repairs, models.workflows),
     )
 }
 
