@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -91,6 +92,48 @@ def test_a_handler_that_closes_its_consumer_does_not_wait_for_itself(sync_client
     assert (calls, committed(sync_client, trips)) == ([1], 0)
 
 
+@pytest.mark.parametrize("turn_s", [0, WAIT_SECONDS])
+def test_a_synchronous_run_awaits_a_turn_of_records_in_one_task(sync_client, trips, monkeypatch, turn_s):
+    monkeypatch.setattr("millpond._transport.consumer.run.TURN_SECONDS", turn_s)
+    stored, tasks, skipped = [], set(), []
+
+    async def store(record):
+        tasks.add(asyncio.current_task())
+        await asyncio.sleep(0)
+        stored.append(1 // (record.value - 7) * 0 + record.value)
+
+    def skip(record, error):
+        skipped.append((record.offset, type(error), threading.current_thread()))
+        return "skip"
+
+    with sync_client.consumer(trips, group=trips, value_deserializer=int, stop="end") as consumer:
+        consumer.run(store, retries=0, on_error=skip)
+    assert stored == [*range(7), *range(8, RECORDS)]
+    assert skipped == [(7, ZeroDivisionError, threading.current_thread())]
+    assert (len(tasks), committed(sync_client, trips)) == (2 if turn_s else RECORDS, RECORDS)
+
+
+@pytest.mark.parametrize("caught", [(), asyncio.CancelledError], ids=["cancelled", "swallowed"])
+def test_an_interrupt_ends_a_turn_and_its_record_is_not_committed(sync_client, trips, monkeypatch, caught):
+    monkeypatch.setattr("millpond._transport.consumer.run.TURN_SECONDS", 2 * WAIT_SECONDS)
+    begun = []
+
+    async def store(record):
+        begun.append(record.offset)
+        if record.offset == 9:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+            with suppress(caught):
+                await asyncio.sleep(WAIT_SECONDS)
+
+    earlier = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with sync_client.consumer(trips, group=trips) as consumer, pytest.raises(KeyboardInterrupt):
+            consumer.run(store)
+    finally:
+        signal.signal(signal.SIGUSR1, earlier)
+    assert (begun, committed(sync_client, trips)) == (list(range(10)), 9)
+
+
 PROGRAM = """
 import asyncio, os, signal, sys, time, millpond, millpond.sync
 how, topic, last = sys.argv[1], sys.argv[2], int(sys.argv[3])
@@ -109,15 +152,15 @@ async def main():
     async with millpond.connect() as client, client.consumer(topic, group=topic) as consumer:
         await consumer.run(astore if how == "async" else store)
 
-if how == "sync":
+if how.startswith("sync"):
     with millpond.sync.connect() as client, client.consumer(topic, group=topic) as consumer:
-        consumer.run(store)
+        consumer.run(store if how == "sync" else astore)
 else:
     asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("how", ["sync", "async", "thread"])
+@pytest.mark.parametrize("how", ["sync", "sync, async def", "async", "thread"])
 @pytest.mark.parametrize("last", [9, RECORDS], ids=["in a call", "idle"])
 def test_sigterm_ends_a_run_after_its_call(millpond_cluster, sync_client, trips, how, last):
     environment = {**os.environ, "MILLPOND_BOOTSTRAP": millpond_cluster.bootstrap}

@@ -47,6 +47,10 @@ COMMIT_SECONDS: Final = 5.0
 """The timeout of the last commit after a signal."""
 GRACE_SECONDS: Final = 25.0
 """How long `close` waits for the call in progress, and a cancelled run for that of a plain handler."""
+TURN_SECONDS: Final = 0.005
+"""How long an `async` handler of the synchronous client gets records without a change of threads, which
+costs far more than a record. A handler that never suspends blocks the event loop meanwhile.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -234,16 +238,37 @@ class Run:
     async def _handle_records(self) -> bool:
         if not await self._wait(self._load_records):
             return False
-        handler, is_awaited = self._handler, self._wait is on_loop
-        for record in self._loaded_records():
+        if self._wait is not on_loop and is_asynchronous(self._handler):
+            failed = await self._wait(partial(self._call_with_each, self._one_turn(), on_loop))
+        else:
+            failed = await self._call_with_each(self._loaded_records(), self._wait)
+        if failed is not None:
+            await self._on_failure([failed[0]], self._as_failure(failed[1]))
+        return True
+
+    async def _call_with_each(
+        self, records: Iterator[Record[Any, Any]], wait: Wait
+    ) -> tuple[Record[Any, Any], Exception | asyncio.CancelledError] | None:
+        """Call the handler until a record fails, and return that with its error."""
+        handler, is_awaited = self._handler, wait is on_loop
+        for record in records:
             try:
                 result = await handler(record) if is_awaited else handler(record)  # type: ignore[misc] # it is `async`
                 if result is not None and needs_awaiting(result):
-                    await self._wait(partial(finished, result))
+                    await wait(partial(finished, result))
             except (Exception, asyncio.CancelledError) as error:  # holds up only this partition
-                await self._on_failure([record], self._as_failure(error))
-                break
-        return True
+                return record, error
+        return None
+
+    def _one_turn(self) -> Iterator[Record[Any, Any]]:
+        """Take records on the event loop for `TURN_SECONDS`, or until an interrupt cancels the task."""
+        now, task = self._consumer._now, asyncio.current_task()
+        assert task is not None, "it runs in one"
+        ends_at = now() + TURN_SECONDS
+        for record in self._loaded_records():
+            yield record
+            if now() >= ends_at or task.cancelling():
+                return
 
     def _loaded_records(self) -> Iterator[Record[Any, Any]]:
         """Take records for as long as the consumer needs no check. Raises DeserializationError."""
