@@ -118,7 +118,6 @@ ENDINGS = {
     "send": lambda program, _: program.topic.send(b"v", timeout=1),
     "flush": lambda program, _: begin(program.pipeline.flush(None)),
     "commit": lambda program, _: program.pipeline.send_without_linger(),
-    "full batch": lambda program, _: program.topic.enqueue(bytes(4000), partition=0),
     "full buffer": lambda program, _: program.topic.send_nowait(bytes(9000), partition=1),
     "wait for room": lambda program, _: program.topic.enqueue(bytes(9000), partition=1),
 }
@@ -160,13 +159,19 @@ def work(program, cpu, records=100):
     return delivery
 
 
-def test_a_thread_that_does_not_pause_fills_its_batches_for_a_limited_time(cpu):
+def test_a_thread_that_does_not_pause_fills_each_batch_for_a_limited_time(cpu):
     program = Program()
-    for _ in range(round(FILL_SECONDS / LONG_TICK_SECONDS) - 1):
+    for _ in range(20):
         work(program, cpu)
-        assert program.is_filling
+        assert program.pipeline.accumulator.fill_s == FILL_SECONDS
+
+
+def test_a_full_batch_wakes_the_loop_and_lets_the_others_fill(cpu):
+    program = Program(batch_bytes=20_000)
     work(program, cpu)
-    assert not program.is_filling
+    before = program.wakes()
+    program.topic.enqueue(bytes(19_000), partition=0)
+    assert (program.wakes(), program.is_filling) == (before + 1, True)
 
 
 @pytest.mark.parametrize("ending", ["a pause", "other work", "a wait"])
@@ -196,13 +201,12 @@ def send_until_yield(program):
     return delivery
 
 
-def test_a_task_that_only_yields_fills_its_batches_for_a_limited_time():
-    program = Program()
-    for _ in range(int(FILL_SECONDS / YIELD_SECONDS)):
+@pytest.mark.parametrize(("timeout", "fill_s"), [(120, FILL_SECONDS), (0.2, 0.02)])
+def test_a_task_that_only_yields_fills_each_batch_for_a_limited_time(timeout, fill_s):
+    program = Program(delivery_timeout=timeout)
+    for _ in range(30):
         send_until_yield(program)
-        assert program.is_filling
-    send_until_yield(program)
-    assert not program.is_filling
+        assert program.pipeline.accumulator.fill_s == pytest.approx(fill_s)
 
 
 def test_a_task_gets_a_whole_turn_and_the_current_time_after_others_have_run(monkeypatch):

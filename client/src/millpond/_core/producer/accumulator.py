@@ -210,7 +210,8 @@ class Accumulator:
         self.before_wait: Callable[[], None] = _do_nothing
         """Called before a task waits for a batch. Raises if it cannot, for example in another event loop."""
         self.hurry: Callable[[], None] = _do_nothing
-        """Called when a batch or the buffer is full, so that the tick should end soon."""
+        """Called when the buffer is full, so that the tick should end soon."""
+        self.on_full_batch: Callable[[], None] = _do_nothing
         self.fill_s = 0.0
         """While a tick is prolonged: up to which age an open batch waits for more records."""
         self.now = 0.0
@@ -751,7 +752,7 @@ class TopicIntake:
         queue = self.sticky() if number is None else self.accumulator.queue(self.view, number)
         if queue.open is not None and not self._fits(queue.open, size):
             self.close(queue)
-            self.accumulator.hurry()
+            self.accumulator.on_full_batch()
             # Closing the batch has ended the partition's turn.
             if number is None:
                 queue = self.sticky()
