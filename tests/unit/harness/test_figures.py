@@ -142,6 +142,11 @@ def run(tmp_path, monkeypatch):
     return made_up(contenders, [name for name, work in WORKS.items() if work.is_latency])
 
 
+def test_the_real_pages_have_a_place_for_every_block():
+    assert all(f"<!-- end of {name} -->" in page.PAGE.read_text() for name in BLOCKS)
+    assert "<!-- end of figures -->" in page.README.read_text()
+
+
 def publish(run, *reached):
     run.save(page.RESULTS / "compare.json")
     made_up(tasks.PUBLISHED, ["alone"]).save(page.RESULTS / "tasks.json")
