@@ -322,6 +322,7 @@ FENCES: Final = (
             "millpond._serde.exact_decimals",
             "millpond._serde.older_records",
             "millpond._serde.open_json",
+            "millpond._serde.partial_updates",
             "millpond._core.tables.stored_values",
             "millpond._serde.type_tags",
             "millpond._serde.typed_json",

@@ -219,7 +219,18 @@ class Json(Generic[T]):
         """
         if self._encode_open and (data := self._encode_open(value)) and not _is_key_with_array(data, ctx):
             return data
-        return self._encode_plain(value) or self._round_trip(value, ctx)[0]
+        data = self._encode_plain(value) or self._round_trip(value, ctx)[0]
+        if self._without_unset and getattr(ctx, "field", None) == "value":  # equal keys need equal bytes
+            return self._without_unset(value, data)
+        return data
+
+    @cached_property
+    def _without_unset(self) -> Callable[[Any, bytes], bytes] | None:
+        """Set if the annotation contains a partial update."""
+        from millpond._serde import partial_updates  # noqa: PLC0415 - it imports msgspec
+
+        has_any = any(map(partial_updates.omissible_fields, self._contents.classes))
+        return partial_updates.without_unset if has_any else None
 
     def _encode_plain(self, value: T, incomplete: list[object] | None = None) -> bytes | None:
         """Return the JSON of a value that a reader is certain to get back, or else None.
