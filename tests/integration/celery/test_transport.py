@@ -231,6 +231,16 @@ def test_the_ttl_of_a_declared_queue_becomes_its_setting(connection, admin, name
         assert admin.list_queues(f"{name}.queue-brief")[0].settings.ttl == ttl_ms / 1000
 
 
+def test_a_declaration_without_a_ttl_removes_a_declared_one_but_not_an_operators(connection, admin, name):
+    def ttl_after(arguments):
+        Queue("brief", queue_arguments=arguments)(connection.default_channel).declare()
+        return admin.list_queues(f"{name}.queue-brief")[0].settings.ttl
+
+    assert [ttl_after({"x-message-ttl": 1500}), ttl_after({})] == [1.5, None]
+    admin.alter_queue(f"{name}.queue-brief", name, ttl=1.5)
+    assert ttl_after({}) == 1.5
+
+
 def test_a_route_by_exchange_reaches_its_queue_before_any_worker_has_started(url, admin, name):
     with Celery("media", broker=url, set_as_current=False) as app:
         app.conf.task_queues = [Queue("celery"), Queue("videos", Exchange("media"), routing_key="video")]

@@ -68,15 +68,27 @@ def declare(session: CelerySession, queue: str) -> int:
     return 0
 
 
-def set_ttl(session: CelerySession, queue: str, ttl_ms: int) -> None:
-    """Apply a queue's `x-message-ttl`. Raises Forbidden if we may see that it differs, but not change it."""
-    ttl = max(1, ttl_ms) / 1000
+def set_ttl(session: CelerySession, queue: str, ttl_ms: int | None) -> None:
+    """Apply a queue's `x-message-ttl`, or with None remove the `ttl` that this argument has set. Raises
+    Forbidden if we may see that it differs, but not change it.
+    """
     admin, topic, group = session.client.admin, session.address.queue_topic(queue), session.address.namespace
     found = []  # a client that only sends sees no queue, and leaves this to the workers
     with suppress(Forbidden, UnknownTopic):
-        found = admin.list_queues(topic)
-    if any(each.group == group and each.settings.ttl != ttl for each in found):
+        found = [each.settings.ttl for each in admin.list_queues(topic) if each.group == group]
+    ttl = None if ttl_ms is None else max(1, ttl_ms) / 1000
+    if not found or found[0] is ttl is None:
+        return
+    key, declared = f"ttl:{topic}".encode(), None  # it tells a declared `ttl` from an operator's
+    with suppress(Forbidden):
+        declared = session.with_table("bindings", lambda table: table.get(key))
+        if ttl is not None and (declared is None or float(declared.value) != ttl):
+            session.with_table("bindings", lambda table: table.set(key, b"%r" % ttl))
+    is_removed = ttl is None and declared is not None and float(declared.value) == found[0]
+    if is_removed or ttl not in (None, found[0]):
         admin.alter_queue(topic, group, ttl=ttl)
+    if is_removed:
+        session.with_table("bindings", lambda table: table.delete(key))
 
 
 def _create(session: CelerySession, queue: str) -> None:

@@ -163,8 +163,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         else:
             if not (is_passing and follows_fanout):  # otherwise its binding makes it temporary
                 ready = queues.declare(session, queue)
-                if (ttl_ms := (options.get("arguments") or {}).get("x-message-ttl")) is not None:
-                    queues.set_ttl(session, queue, int(ttl_ms))
+                ttl_ms = (options.get("arguments") or {}).get("x-message-ttl")
+                queues.set_ttl(session, queue, None if ttl_ms is None else int(ttl_ms))
             self._declared[queue] = is_passing
         return queue_declare_ok_t(queue, ready, 0)
 
