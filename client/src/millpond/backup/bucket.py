@@ -184,7 +184,8 @@ class ObjectStore:
             except self._api.exceptions.BaseError as error:
                 until = until if failures else loop.time() + self._timeout
                 if not is_away(error) or loop.time() >= until:
-                    raise OSError(errno.EIO, _store_message(error), self.where) from None
+                    code = errno.EIO if is_away(error) else errno.EPERM  # the store has refused
+                    raise OSError(code, _store_message(error), self.where) from None
                 if not self._is_unavailable:
                     self._is_unavailable = True
                     _log.warning("%s; trying again for %g s", _store_message(error), self._timeout)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 EVERY_SECONDS_MAX: Final = 366 * 24 * 3600
 FAILURES_MAX: Final = 3
-"""After this many failed backups in a row, `--every` exits, so that its supervisor notices."""
+"""After this many errors that do not pass by themselves, `--every` exits, so that its supervisor notices."""
 
 
 @click.command("backup", cls=Command)
@@ -86,9 +86,10 @@ def command(
     An unavailable partition does not stop the backup. The command writes an incomplete snapshot, reports what
     is missing and exits with status 3.
 
-    With --every, the command exits if the first backup fails, or three in a row. After another failure, the
-    next backup resumes the work. The interval is measured between start times and must be at least 1s. If a
-    backup takes longer, the next starts immediately.
+    With --every, the command outlasts an outage of the cluster or the store, and the next backup resumes the
+    work. It exits if the first backup fails, or if three fail for a lasting cause, such as a rejected token.
+    The interval is measured between start times and must be at least 1s. If a backup takes longer, the next
+    starts immediately.
 
     Supported URLs are file:///PATH, s3://BUCKET/PATH, gs://… and az://…. Credentials come from the cloud
     provider's standard environment variables.
@@ -143,7 +144,7 @@ async def _repeat(
     save: Callable[[], Awaitable[Saved]], report: Callable[[Saved], None], every_s: float
 ) -> NoReturn:
     """Begin a backup every `every_s`, or at once after one that took longer. Raises the errors of the first,
-    since they mostly come from a wrong command, and those of the last of `FAILURES_MAX` in a row.
+    since they mostly come from a wrong command, and the last of `FAILURES_MAX` lasting ones since a success.
     """
     import asyncio  # noqa: PLC0415 - help needs none of it
 
@@ -157,15 +158,20 @@ async def _repeat(
         try:
             saved = await save()
         except* (MillpondError, OSError) as errors:
-            failures += 1
+            failures += errors.subgroup(_is_lasting) is not None
             if failures == FAILURES_MAX:
-                raise click.ClickException(
-                    f"{failures} backups in a row have failed: {_reason(errors)}"
-                ) from None
+                raise click.ClickException(f"{failures} backups have failed: {_reason(errors)}") from None
             say(f"millpond: this backup has failed, and the next will try again: {_reason(errors)}")
         else:
             failures = 0
             report(saved)
+
+
+def _is_lasting(error: BaseException) -> bool:
+    """Whether an error remains until somebody changes the credentials, the command or the cluster."""
+    if isinstance(error, MillpondError):
+        return not (error.retriable or isinstance(error, TimeoutError))
+    return isinstance(error, PermissionError)
 
 
 def _reason(error: BaseException) -> str:
