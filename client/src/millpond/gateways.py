@@ -26,7 +26,7 @@ from millpond._jobs.status import JobInfo, View
 from millpond._platform.memory_budget import Borrower, MemoryBudget
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.connection.authorization import NoToken, SharedToken
 from millpond._transport.connection.tls import ClientTls, tls_files
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
@@ -49,6 +49,7 @@ from millpond._transport.gateways.transactions import (
 )
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.producer.expiry import expiring
+from millpond.admin._deletions import count_deleted, count_from
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
 from millpond.group_consumer import GroupConsumer
@@ -140,6 +141,7 @@ __all__ = [
     "committed_offsets",
     "companion",
     "compress",
+    "count_deleted",
     "count_from",
     "covers",
     "declared_body_bytes",
@@ -221,16 +223,6 @@ async def find_topic(client: Client, name: str, timeout: Duration | None = None)
     """Return a topic, asking the cluster if the client does not know it yet. Raises UnknownTopic."""
     connection = client.connection
     return await connection.topic(name, connection.deadline(timeout))
-
-
-async def count_from(client: Client, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-    """Return how many records each partition has from an offset on. This is the lag of a reader there."""
-    questions = [
-        OffsetQuestion(await find_topic(client, key.topic), key.partition, next_offset=at, uncommitted=True)
-        for key, at in offsets.items()
-    ]
-    logs = await list_offsets(client.connection, questions, client.connection.deadline(None))
-    return {key: log.waiting_records or 0 for key, log in logs.items()}
 
 
 async def ask_offsets(

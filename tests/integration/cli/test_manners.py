@@ -293,3 +293,23 @@ def test_a_terminal_gets_only_the_changed_settings_of_a_topic(cli: Cli) -> None:
             assert command.wait(DEADLINE_SECONDS) == 0
         assert b"retention_ms=60000" in shown
         assert (b"segment_ms=" in shown) == has_defaults
+
+
+@pytest.mark.parametrize(("answer", "retention"), [(b"n\n", "-1"), (b"y\n", "7")])
+def test_a_retention_that_deletes_records_is_confirmed_in_a_terminal(cli: Cli, answer, retention) -> None:
+    topic = cli.topic(retention_ms=-1)
+    fill(cli, topic, 321)
+    words = ("topic", "alter", topic, "--config", "retention_ms=7")
+    with terminal() as (person, process_end), cli.start(*words, stdin=process_end) as process:
+        assert b"321" in process.stderr.readline()
+        os.write(person, answer)
+        assert bool(process.wait(DEADLINE_SECONDS)) == (retention == "-1")
+    assert cli.json("topic", "describe", topic)[0]["config"]["retention_ms"] == retention
+
+
+def test_a_retention_that_deletes_nothing_needs_no_confirmation(cli: Cli) -> None:
+    topic = cli.topic(retention_ms=-1)
+    fill(cli, topic, 3)
+    words = ("topic", "alter", topic, "--unset", "retention_ms")
+    with terminal() as (_, process_end), cli.start(*words, stdin=process_end) as process:
+        assert (process.wait(DEADLINE_SECONDS), process.stderr.read()) == (0, b"")

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import time
-from itertools import chain
 from typing import Annotated
 
 import msgspec
 
 from millpond.admin import TopicSetting
-from millpond.client import Client
 from millpond.errors import InvalidConfig
-from millpond.gateways import count_from, find_topic, is_managed_setting, setting_in_words, typed_setting
+from millpond.gateways import count_deleted, find_topic, is_managed_setting, setting_in_words, typed_setting
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 
@@ -64,35 +61,8 @@ async def parse_setting(gateway: Gateway, call: HttpCall) -> Parsed:
         return Parsed(problem=error.reason)
     deletes: int | None = 0
     if wanted.topic is not None:
-        deletes = await _count_deleted(await gateway.cluster.client(), wanted.topic, key, value)
+        deletes = await count_deleted(await gateway.cluster.client(), wanted.topic, key, value)
     return Parsed(value=value, words=setting_in_words(key, value), deletes=deletes)
-
-
-async def _count_deleted(client: Client, name: str, key: str, value: str) -> int | None:
-    """Return an upper bound of the messages that a topic keeps now, and would not keep with this value."""
-    before = (await find_topic(client, name)).config
-    if key == "cleanup_policy":
-        is_stricter = value not in ("delete", before[key]) and before[key] != "both"
-    else:
-        is_limit = (
-            key in ("retention_ms", "retention_bytes")
-            and value != "-1"
-            and before["cleanup_policy"] != "compact"
-        )
-        is_stricter = is_limit and not 0 <= int(before[key]) <= int(value)
-    if not is_stricter:
-        return 0
-    topic = await client.admin.describe_topic(name)
-    logs = [*chain(topic.partitions, *topic.priority_partitions.values())]
-    if any(log.messages is None for log in logs):
-        return None
-    count = sum(
-        log.messages or 0 for log in logs if key != "retention_bytes" or (log.size_bytes or 0) > int(value)
-    )
-    if key == "retention_ms":
-        kept_from = await client.admin.list_offsets(name, at=max(0, round(1000 * time.time()) - int(value)))
-        count -= sum((await count_from(client, kept_from)).values())
-    return max(0, count)
 
 
 OPERATIONS = (

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
@@ -21,12 +22,16 @@ from millpond.cli.progress import MoveBar
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.tolerance import warn_of_fewer_replicas
 from millpond.cli.values import TIMES, Mebibytes, position, settings_of
+from millpond.wire.amounts import setting_in_words, without_unit
+from millpond.wire.errors import Forbidden, InvalidConfig
 from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
 if TYPE_CHECKING:
     from millpond._transport.admin.topics import CompactedPartition
     from millpond.admin import PartitionDescription, TopicDescription
     from millpond.client import Client
+
+_DELETING: Final = frozenset(("retention_ms", "retention_bytes", "cleanup_policy"))
 
 
 class TopicGroup(CommandGroup):
@@ -268,6 +273,7 @@ def delete(common: CommonOptions, name: str) -> None:
     metavar="MIB",
     help="With --replicas: copy rate in MiB per second, on top of new writes.",
 )
+@click.option("--yes", is_flag=True, help="Skip the interactive confirmation prompt.")
 @common
 def alter(
     common: CommonOptions,
@@ -280,8 +286,12 @@ def alter(
     min_insync: int | None,
     replicas: int | None,
     throttle: float | None,
+    yes: bool,
 ) -> None:
     """Change the settings or replication factor of the topic NAME, or add partitions.
+
+    If a new retention or cleanup policy deletes records now, the command prints their number first and, in a
+    terminal, asks for confirmation.
 
     With --replicas, the command waits until the new replicas are in sync, while producers and consumers keep
     running. If it is interrupted, rerun it to finish.
@@ -328,6 +338,12 @@ def alter(
             await set_replicas(on_progress=bar.show)
         return await client.admin.describe_topic(name)
 
+    if _DELETING.intersection((*settings, *unset)):
+        warnings = with_client(common, lambda client: _deletions(client, name, settings, unset))
+        for warning in warnings:
+            say(f"millpond: {warning}")
+        if warnings and sys.stdin.isatty() and not yes:
+            click.confirm("Change the topic?", abort=True, err=True)
     topic = with_client(common, work)
     if common.as_objects:
         common.print_object(_as_json(topic))
@@ -335,6 +351,24 @@ def alter(
     print(f"altered topic {_topic_summary(topic)}")
     for key in (*settings, *unset):
         print(f"  {key} = {topic.config.get(key)}")
+
+
+async def _deletions(
+    client: Client, name: str, settings: dict[str, str], unset: tuple[str, ...]
+) -> list[str]:
+    """Describe the records that these changes would delete now."""
+    from millpond.admin._deletions import count_deleted  # noqa: PLC0415 - help needs none of it
+
+    defaults = {it.name: it.default for it in await client.admin.topic_settings() if it.name in unset}
+    warnings = []
+    for key, text in (settings | defaults).items():
+        # The change itself rejects a wrong value, and a caller may alter a topic that it cannot describe.
+        with suppress(ValueError, InvalidConfig, Forbidden):
+            value = without_unit(key, text)
+            if key in _DELETING and (count := await count_deleted(client, name, key, value)) != 0:
+                records = "records" if count is None else f"up to {counted(count, 'record')}"
+                warnings.append(f"{key} of {setting_in_words(key, value)} deletes {records} of {name} now")
+    return warnings
 
 
 def _parse_broker_ids(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
