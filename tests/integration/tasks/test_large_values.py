@@ -220,3 +220,23 @@ async def test_a_large_result_of_a_step_survives_a_fail_over_a_backup_and_a_stan
         cluster.kill(owner)
         assert [await finish(client) for client in (source, restored, standby)] == [value] * 3
     assert len(calls) == 1
+
+
+async def test_an_ordered_job_above_its_queues_limit_fails_and_holds_up_no_other(millpond_cluster, name):
+    async with millpond_cluster.client() as client, shop(client, name) as app:
+
+        @app.task(order="{customer}")
+        async def deliver(customer: str, body: str) -> int:
+            return len(body)
+
+        async with app.running():
+            await (await deliver.aenqueue("ann", "a")).aresult(timeout=WAIT_SECONDS)
+            queue = f"tasks.{name}.queue-default"
+            await client.admin.alter_topic(queue, config={"record_bytes_max": 200_000})
+            large, small = [await deliver.aenqueue("ann", text(size)) for size in (300_000, 2)]
+            assert await small.aresult(timeout=WAIT_SECONDS) == 2
+            info = await large.ainfo()
+            assert (info.state, info.errors[-1].type) == ("failed", RecordTooLarge.__name__)
+            await client.admin.alter_topic(queue, config={"record_bytes_max": 1_000_000})
+            await large.aretry()
+            assert await large.aresult(timeout=WAIT_SECONDS) == 300_000

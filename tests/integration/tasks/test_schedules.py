@@ -6,7 +6,7 @@ import pytest
 
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, current
-from millpond.tasks._rules import schedules
+from millpond.tasks._rules import schedules, ticks
 
 
 def reporter(app):
@@ -92,3 +92,21 @@ def test_a_run_has_the_options_of_the_current_release_unless_they_were_chosen(mi
     app.task(queue="reports", priority="high")(report)
     millpond_tasks.advance(60)
     assert [(job.queue, job.priority) for job in millpond_tasks.drain().done] == [("reports", "low")]
+
+
+@pytest.mark.parametrize("is_dynamic", [False, True])
+def test_runs_that_have_piled_up_start_oldest_first(real, is_dynamic):
+    started = []
+
+    async def report() -> None:
+        started.append(current().due)
+
+    task = real.app.task(**({} if is_dynamic else {"every": 1}))(report)
+    if is_dynamic:
+        real.app.schedules.set("reports", task.prepare(), every=1)
+    else:
+        real.app.session.call(lambda jobs: ticks.repeat(jobs.port, task.info))
+    real.until(lambda: real.app.session.call(lambda jobs: jobs.port.count("default"))["ready"] >= 4)
+    real.start()
+    real.until(lambda: len(started) >= 4)
+    assert started == sorted(set(started))

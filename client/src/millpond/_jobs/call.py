@@ -564,6 +564,11 @@ def digest_of_order(value: str) -> str:
     return _digest([value])
 
 
+def order_of_runs(call: TaskCall) -> str:
+    """Return the `order` in which the runs of a call's schedule start, or "" for another call (rule J27)."""
+    return _digest(["runs", call.schedule, call.lane]) if call.schedule else ""
+
+
 def pause_label_of(task: TaskInfo, arguments: bytes) -> str | None:
     """Return a call's `pause_label`. Raises InvalidArguments."""
     value = order_value_of(task, arguments) if task.on_failed == "pause" else None

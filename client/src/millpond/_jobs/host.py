@@ -40,7 +40,14 @@ from millpond._jobs.owner.machine import (
 from millpond._jobs.owner.performing import EffectBackend, perform
 from millpond._platform.background import Tasks, give_way
 from millpond.wire.clocks import LastCorrection
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
+from millpond.wire.errors import (
+    BrokerNotReady,
+    InvalidRequest,
+    MillpondError,
+    QueueFull,
+    RecordTooLarge,
+    UnknownTopic,
+)
 from millpond.wire.errors import Outcome as Written
 from millpond.wire.jobs import NEVER_MS
 
@@ -464,7 +471,7 @@ class JobOwner:
                 return Refused.of(error)
             # The message was certainly not written, so the same token may be tried again.
             self._fresh_tokens.setdefault(key, request.message.key)
-            if isinstance(error, UnknownTopic):
+            if isinstance(error, UnknownTopic | RecordTooLarge):
                 return Refused.of(error)
             raise
         finally:

@@ -62,9 +62,9 @@ from millpond._jobs.owner.records import (
 )
 from millpond._jobs.owner.steps import Steps
 from millpond._jobs.ownership import Request
-from millpond._jobs.status import JOB, Status, remembered_ms
+from millpond._jobs.status import JOB, Failure, Status, remembered_ms
 from millpond.wire.clocks import is_ahead
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError, RecordTooLarge
 from millpond.wire.jobs import FIFO
 
 LOCAL_ROUNDS_MAX: Final = 16
@@ -354,9 +354,12 @@ def _after_produce(change: Change, status: Status, outcome: Outcome) -> None:
         save(change, as_produced(change, status, outcome.place))
     elif isinstance(outcome, Refused) and owned_of(status).is_refusable:
         starting.refuse(change, status, outcome)
-    elif isinstance(outcome, Refused):  # the topic of its queue is missing
+    elif isinstance(outcome, Refused):  # the topic of its queue is missing, or takes only smaller records
         if status.is_final:
             finalizing.end(change, status)
+        elif outcome.code == RecordTooLarge.code:
+            failure = Failure(0, RecordTooLarge.__name__, outcome.message, "", change.now_ms)
+            finalizing.end(change, status.with_error(failure).ended("failed", change.now_ms))
         elif not is_restored(change, status):
             finalizing.end(change, status.ended("expired", change.now_ms))
     else:  # the message may have arrived, so the next one must not have the same key

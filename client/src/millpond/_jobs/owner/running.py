@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, Pause, TaskCall, check_call, is_id
+from millpond._jobs.call import NULL, Pause, TaskCall, check_call, is_id, order_of_runs
 from millpond._jobs.history import (
     HISTORY_BYTES_MAX,
     STEPS_MAX,
@@ -216,6 +216,8 @@ def _begin(change: Change, command: Begin) -> Answer:
     if not is_repeat and (put_back := _put_back(change, status, command)):
         save(change, put_back)
         return Unknown()
+    if status.call.order and status.call.order == order_of_runs(status.call):  # only its start has a turn
+        status = without_ticket(replace(status, call=replace(status.call, order="")))
 
     # A job that undoes its steps continues with that, even if a deploy has removed `graceful_cancel`.
     was_graceful = owned_of(status).is_graceful

@@ -341,6 +341,9 @@ class Attempts:
         """Handle and settle a message that is no job: a tick that was due at `due_ms`, a control message, or
         a legacy SDK's guard.
         """
+        takes_turns = call.kind == "tick" and purpose_of(call) in ("", "schedule") and not call.is_unique
+        if takes_turns and not lease.take_slot(1, f"ticks:{call.id}"):  # rule J27
+            return
         if purpose_of(call):
             await self._run_control_message(call, lease, due_ms)
             return

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from millpond._core.schedule_times import when_of
 from millpond._jobs.backend_types import Outgoing
-from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, encode
+from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, encode, order_of_runs
 from millpond._jobs.status import DONE_MS_MIN
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.port import Port, Repeated
@@ -76,6 +76,7 @@ async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int, *, wai
         expires_ms += due_ms - call.enqueued_ms
     job = replace(call, kind="job", id=job_id, token="", due_ms=due_ms, expires_ms=expires_ms)
     job = replace(job, enqueued_ms=min(due_ms, now_ms), schedule=name if waits and not call.is_unique else "")
+    job = replace(job, order=job.order or order_of_runs(job))
     enqueued = await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
     is_skipped = call.is_unique and not enqueued.is_new and await jobs.read(job_id) is None
     if is_skipped and await count_skip(jobs.port, job):
