@@ -459,6 +459,7 @@ class Client(Delivering):
         value_serializer: Serializer[Value] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
         need: Need = "new work",
+        immediate: bool = False,
     ) -> LazyTable[Key, Value]: ...
 
     @with_checked_options
@@ -473,6 +474,7 @@ class Client(Delivering):
         value_deserializer: Deserializer[Value] | None = None,
         on_change: Callable[[Key, Value | None], Awaitable[None] | None] | None = None,
         need: Need = "new work",
+        immediate: bool = False,
     ) -> Table[Key, Value] | LazyTable[Key, Value]:
         """Create a table: a dictionary with the latest value of each key in a compacted topic.
 
@@ -498,9 +500,11 @@ class Client(Delivering):
                 when its disk is nearly full. `"new work"` uses none, and `"results"` about half.
                 `"follow-ups"`, which accepted work needs in order to finish, use three quarters. `"control"`,
                 the few small records that a process needs to start and stay reachable, uses nearly all.
+            immediate: Lets a lazy table change a value inside a transaction. The change is not part of the
+                transaction, so it stays after an abort, and is repeated with the transaction's handler.
 
         Raises:
-            TypeError: `key_deserializer` or `on_change` is given with `lazy=True`.
+            TypeError: `key_deserializer` or `on_change` is given with `lazy=True`, or `immediate` without it.
             UnknownTopic: The topic does not exist. This is raised on opening.
             InvalidRequest: The topic is not compacted. This is raised on opening.
 
@@ -520,6 +524,8 @@ class Client(Delivering):
             ```
         """
         self.connection.check()
+        if immediate and not lazy:
+            raise TypeError("immediate= is only for a lazy table")
         if lazy:
             check_lazy_options(key_deserializer=key_deserializer, on_change=on_change)
             return LazyTable(
@@ -530,6 +536,7 @@ class Client(Delivering):
                 value_serializer=value_serializer,
                 value_deserializer=value_deserializer,
                 need=need,
+                immediate=immediate,
             )
         with importing:
             from millpond.table import Table  # noqa: PLC0415 - loaded on first use

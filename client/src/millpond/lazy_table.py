@@ -39,7 +39,9 @@ class LazyTable(Openable, Generic[K, V]):
     Calls retry until their `timeout`, by default the client's, and then raise `OperationTimeout`. They raise
     `UnknownTopic` if the topic does not exist, and `InvalidRequest` if it has no key index.
 
-    Writes take effect immediately, even inside a transaction. If an open transaction has written a key, reads
+    Writes are never part of a transaction, and take effect immediately. So inside one, `update` raises
+    `InvalidRequest`, and so does a `set` of a value that was read there, unless the table was opened with
+    `immediate=True`. If an open transaction has written a key, reads
     and conditional writes of that key wait for it to end. A conditional write requires both read and write
     permissions.
 
@@ -59,13 +61,16 @@ class LazyTable(Openable, Generic[K, V]):
         value_serializer: Serializer[V] | None = None,
         value_deserializer: Deserializer[V] | None = None,
         need: Need = "new work",
+        immediate: bool = False,
     ) -> None:
         if not isinstance(topic, str):
             raise TypeError(f"topic must be a str, not {type(topic).__name__}")
         self.topic: Final = topic
         self._connection = connection
         self._streams = streams
-        self._coding = Coding(topic, key_serializer, value_serializer, value_deserializer, need)
+        self._coding = Coding(
+            topic, key_serializer, value_serializer, value_deserializer, need, immediate=immediate
+        )
 
     async def _open(self) -> None:
         await self._topic(self._connection.deadline(None))
@@ -249,6 +254,7 @@ class LazyTable(Openable, Generic[K, V]):
         Returns:
             The new value, or None if `change` returned None.
         """
+        self._coding.check_change()
         deadline = self._connection.deadline(timeout)
         coded = self._coding.key(key, (await self._topic(deadline)).record_bytes_max)
         async with self._streams.turn(self.topic, coded, deadline):

@@ -6,7 +6,7 @@ import asyncio
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -482,3 +482,68 @@ async def test_an_update_that_gets_no_turn_writes_nothing_and_holds_up_nobody(ne
     with pytest.raises(ZeroDivisionError):
         await table.update(b"key", lambda _: 1 / 0)
     assert await table.update(b"key", lambda old: old or b"first") == b"first"
+
+
+@dataclass
+class Account:
+    balance: int
+
+
+async def test_a_set_after_a_lookup_keeps_the_fields_that_the_model_lacks(served_client, name, new_table):
+    plain = await new_table()
+    table = served_client.table(name, lazy=True, value_serializer=Account, value_deserializer=Account)
+    for key in (b"read", b"unread"):
+        await plain.set(key, b'{"balance":1,"tier":"gold"}')
+    await table.get(b"read")
+    await plain.set(b"read", b'{"balance":1,"tier":"platinum"}')
+    await table.set_many([Write(key, Account(2)) for key in (b"read", b"unread")])
+    stored = [json.loads(entry.value) for entry in await plain.get_many([b"read", b"unread"])]
+    assert stored == [{"balance": 2, "tier": "platinum"}, {"balance": 2}]
+
+
+async def test_a_transaction_cannot_change_a_value_that_its_repeat_would_change_again(
+    served_client, name, new_table
+):
+    table = await new_table()
+    await table.set(b"total", b"1")
+    async with served_client.producer(transactional_id=name) as producer, producer.transaction():
+        with pytest.raises(InvalidRequest):
+            await table.update(b"total", lambda total: total + b"0")
+        read = await table.get(b"total")
+        for version in (None, read.version):
+            with pytest.raises(InvalidRequest):
+                await table.set(b"total", read.value + b"0", if_version=version)
+        assert await table.get(b"total") == read
+        await served_client.table(name, lazy=True, immediate=True).update(b"total", lambda it: it + b"0")
+    assert await table.update(b"total", lambda total: total + b"0") == b"100"
+
+
+async def test_a_transaction_may_fill_a_cache_and_take_a_lock(served_client, name, new_table):
+    table = await new_table()
+    other = await table.set(b"lock", b"other")
+    async with served_client.producer(transactional_id=name) as producer, producer.transaction():
+        assert await table.get(b"cached") is None
+        await table.set(b"cached", b"value")
+        with pytest.raises(VersionConflict):
+            await table.set(b"lock", b"mine", if_version=ABSENT)
+        await table.delete(b"lock", if_version=other)
+        taken = await table.set(b"lock", b"mine", if_version=ABSENT)
+        renewed = await table.set(b"lock", b"mine", if_version=taken)
+    assert await table.get(b"lock") == Entry(b"mine", renewed)
+
+
+async def test_a_synchronous_transaction_cannot_change_a_value_either(millpond_cluster, name):
+    def work():
+        with millpond_cluster.sync_client() as client, client.producer(transactional_id=name) as producer:
+            client.admin.create_topic(name, config=INDEXED)
+            table = client.table(name, lazy=True)
+            table.set(b"total", b"1")
+            with producer.transaction():
+                with pytest.raises(InvalidRequest):
+                    table.update(b"total", lambda total: total + b"0")
+                read = table.get(b"total")
+                with pytest.raises(InvalidRequest):
+                    table.set(b"total", read.value + b"0")
+            return table.get(b"total").value
+
+    assert await asyncio.to_thread(work) == b"1"

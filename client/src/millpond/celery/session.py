@@ -80,7 +80,7 @@ class CelerySession:
         self.local: Final = _locals.setdefault((os.getpid(), replace(address, timeout=0)), LocalQueues())
         self.temporary_queues: Final = self.local.temporary
         self._tables: Final[dict[str, Table]] = {
-            name: self.client.table(f"{address.namespace}.{name}", lazy=True, need=need)
+            name: self.client.table(f"{address.namespace}.{name}", lazy=True, need=need, immediate=True)
             for name, need in TABLE_NEEDS.items()
         }
         self._producers: Final[dict[Need, Producer[bytes, bytes]]] = {"new work": self.producer}

@@ -40,7 +40,9 @@ class LazyTable(Closing, Generic[K, V]):
     Calls retry until their `timeout`, by default the client's, and then raise `OperationTimeout`. They raise
     `UnknownTopic` if the topic does not exist, and `InvalidRequest` if it has no key index.
 
-    Writes take effect immediately, even inside a transaction. If an open transaction has written a key, reads
+    Writes are never part of a transaction, and take effect immediately. So inside one, `update` raises
+    `InvalidRequest`, and so does a `set` of a value that was read there, unless the table was opened with
+    `immediate=True`. If an open transaction has written a key, reads
     and conditional writes of that key wait for it to end. A conditional write requires both read and write
     permissions.
 

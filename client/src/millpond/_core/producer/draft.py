@@ -113,6 +113,8 @@ class Draft(Scope):
         self.change_table = change_table
         self.tables: dict[int, TableDraft] = {}
         """By the `id()` of the table."""
+        self.lazy_reads: set[tuple[str, bytes]] = set()
+        """The topic and the key of each value that a lazy table has read inside the transaction."""
         self._below = below
 
     def of(self, table: object) -> TableDraft:

@@ -102,8 +102,8 @@ class ClusterPort(RealPort):
         self._prefix = prefix_of(app)
         self.state_topic = self._prefix + "state"
         self._sizes = RecordSizes(client, app, value_bytes_max)
-        self._table = client.table(self.state_topic, lazy=True, need="results")
-        self._declarations = client.table(self.state_topic, lazy=True, need="control")
+        self._table = client.table(self.state_topic, lazy=True, need="results", immediate=True)
+        self._declarations = client.table(self.state_topic, lazy=True, need="control", immediate=True)
         self._producer = producer
         self._owns_producer = producer is None
         self._creation = asyncio.Lock()

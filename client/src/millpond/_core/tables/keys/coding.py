@@ -8,17 +8,27 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
+from millpond._core.producer.draft import current_draft
 from millpond._core.tables.keys.entries import SAME_EXPIRY, Entry, Write, checked_version
 from millpond._core.tables.stored_values import ValueSerde, may_have_fields, value_serdes
 from millpond._serde.serdes import Deserializer, Encode, SerdeContext, Serializer, decode_with, encode_with
 from millpond.wire.durations import ttl_ms
-from millpond.wire.errors import DeserializationError, MillpondError, RecordTooLarge, VersionConflict
+from millpond.wire.errors import (
+    DeserializationError,
+    InvalidRequest,
+    MillpondError,
+    RecordTooLarge,
+    VersionConflict,
+)
 from millpond.wire.keys import ABSENT, KEEPS_EXPIRY, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.needs import Need, checked_need
 from millpond.wire.records.record import Record
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+READ_KEYS_MAX: Final = 100_000
+"""Bounds the memory for the keys that a table has read."""
 
 PartitionOf = Callable[[bytes], int]
 """Returns the partition of a key."""
@@ -34,8 +44,13 @@ class Coding(Generic[K, V]):
         value_serializer: Serializer[V] | None,
         value_deserializer: Deserializer[V] | None,
         need: Need = "new work",
+        *,
+        immediate: bool = True,
     ) -> None:
         self.topic: Final = topic
+        self._is_immediate = immediate
+        self._read_keys: set[bytes] = set()
+        """The keys whose writes are updates, since the program has read them. Once it is full, all are."""
         self._need = checked_need(need)
         self._encode_key = None if key_serializer is None else encode_with(key_serializer, "key_serializer")
         self._encode_value = (
@@ -69,6 +84,11 @@ class Coding(Generic[K, V]):
             raise TypeError(f"set_many takes millpond.Write objects, not {type(write).__name__}")
         key = self.key(write.key, bytes_max)
         value = None
+        if not self._is_immediate and (draft := current_draft()) is not None:
+            if write.value is None or write.if_version == ABSENT:  # as for a lock; a repeat adds nothing up
+                draft.lazy_reads.discard((self.topic, key))
+            elif (self.topic, key) in draft.lazy_reads:
+                self.check_change()
         if write.if_version is not None:
             checked_version(write.if_version, "if_version")
         if write.value is not None:
@@ -83,6 +103,20 @@ class Coding(Generic[K, V]):
             key, value, write.if_version, 0 if write.ttl is None else ttl_ms(write.ttl), None, self._need
         )
 
+    def check_change(self) -> None:
+        """Raise InvalidRequest inside a transaction, whose repeat would apply a change of a value again."""
+        if not self._is_immediate and current_draft() is not None:
+            raise InvalidRequest(
+                reason=f"a lazy table cannot change a value of {self.topic!r} as part of a transaction, so a"
+                " repeat would change it twice. Use `transaction.set` with a table that is not lazy. If the"
+                " change may be repeated, open this table with immediate=True"
+            )
+
+    def _is_update(self, write: KeyWrite) -> bool:
+        if write.if_version is not None:
+            return write.if_version != ABSENT
+        return write.key in self._read_keys or len(self._read_keys) >= READ_KEYS_MAX
+
     def replaced(self, writes: Iterable[KeyWrite]) -> dict[bytes, KeyResult | None]:
         """Return the keys whose stored values `with_unknown_fields` needs, with None for those to be read."""
         if not isinstance(self._serde, ValueSerde):
@@ -91,7 +125,7 @@ class Coding(Generic[K, V]):
         return {
             it.key: last if it.key == key and last is not None and last.version == it.if_version else None
             for it in writes
-            if it.if_version and it.value and may_have_fields(it.value)
+            if self._is_update(it) and it.value and may_have_fields(it.value)
         }
 
     def with_unknown_fields(
@@ -102,7 +136,10 @@ class Coding(Generic[K, V]):
         for write in writes:
             if (old := stored.get(write.key)) is not None and old.error is not None:
                 raise old.error
-            if old is not None and write.value and old.version == write.if_version != ABSENT:
+            is_replaced = (
+                old is not None and old.version != ABSENT and write.if_version in (None, old.version)
+            )
+            if old is not None and is_replaced and write.value:
                 value = self._serde.with_unknown_fields(write.value, old.value, self._of_value)
                 kept.append(write._replace(value=value))
             else:
@@ -116,6 +153,10 @@ class Coding(Generic[K, V]):
         if result.version == ABSENT:
             return None
         value: Any = result.value
+        if not self._is_immediate and (draft := current_draft()) is not None:
+            draft.lazy_reads.add((self.topic, key))
+        if isinstance(self._serde, ValueSerde) and len(self._read_keys) < READ_KEYS_MAX:
+            self._read_keys.add(key)
         if self._decode is not None:
             self._last_read = key, result
             try:
