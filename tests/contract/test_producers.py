@@ -150,6 +150,23 @@ def test_a_scheduled_message_is_replaced_cancelled_or_arrives_with_all_that_it_h
     assert not queue.cancel("a")
 
 
+def test_a_cancellation_with_a_version_spares_a_replacement(queue):
+    at = datetime.now(UTC) + timedelta(hours=1)
+    queue.schedule(b"old", at=at, id="a")
+    seen = queue.find_scheduled("a").version
+    for value, options in ((b"new", {"at": at}), (b"old", {"delay": 60}), (b"old", {"at": at, "key": b"k"})):
+        queue.schedule(value, id="a", **options)
+        assert not queue.cancel("a", if_version=seen)
+    assert queue.cancel("a", if_version=queue.find_scheduled("a").version)
+
+
+def test_the_runs_of_a_recurring_message_share_its_version(queue):
+    queue.schedule(b"tick", every=1, ttl=60, id="a")
+    seen = queue.find_scheduled("a").version
+    block_until(queue.records)
+    assert queue.cancel("a", if_version=seen)
+
+
 def test_schedules_that_make_no_sense_are_refused(queue, form):
     too_far = expected("a schedule with an oversized ID, or over ten years ahead", form)
     cases = [

@@ -22,7 +22,7 @@ from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.producer.accumulator import HashedPartition
 from millpond._core.queue_topics import with_priorities
-from millpond._jobs.status import JobInfo, View
+from millpond._jobs.status import JobInfo, State, View
 from millpond._platform.memory_budget import Borrower, MemoryBudget
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
@@ -173,6 +173,7 @@ __all__ = [
     "positions_in",
     "provider_sign_in",
     "read_to_end",
+    "retry_or_explain",
     "sample",
     "scram",
     "seconds_in",
@@ -314,6 +315,13 @@ async def seek_with_epoch(
     """Continue at a stored position. If records before it were lost, the consumer warns and goes back."""
     await consumer.seek(*key, offset=offset)
     consumer._fetcher.seek(key, offset, leader_epoch=leader_epoch)  # noqa: SLF001 - as above
+
+
+async def retry_or_explain(tasks: TaskAdmin, job: str, from_step: str | None) -> tuple[State, str]:
+    """Retry a job, and return its state and why it cannot start yet, if so. Raises InvalidRequest if the job
+    is waiting for something that a retry does not end.
+    """
+    return await tasks._jobs.retry_or_explain(job, step=from_step)  # noqa: SLF001 - programs check the state
 
 
 async def jobs_of_batch(tasks: TaskAdmin, batch: str, start: int, end: int) -> tuple[dict[int, JobInfo], int]:

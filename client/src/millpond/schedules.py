@@ -176,6 +176,7 @@ def _scheduled_message(topic: str, message: Any) -> ScheduledMessage:
         cron=message.cron.expression,
         timezone=message.cron.timezone,
         reason=message.reason,
+        version=message.version,
         value=message.value if message.HasField("value") else None,
         headers={header.name: header.value for header in message.headers},
     )
@@ -246,15 +247,23 @@ class Schedules:
             span.end(topic=bound.name, scheduled_id=found.id)
         return Scheduled(topic=topic, id=found.id, at=_to_datetime(found.due_ms), replaced=found.replaced)
 
-    async def cancel(self, topic: str, message_id: str, timeout: Duration | None = None) -> bool:
+    async def cancel(
+        self, topic: str, message_id: str, if_version: str | None, timeout: Duration | None
+    ) -> bool:
         """Cancel a scheduled message, as `Producer.cancel` describes."""
         if not isinstance(message_id, str):
             raise TypeError(f"id must be a str, such as that of a Scheduled, not {type(message_id).__name__}")
+        if if_version == "":
+            raise ValueError("if_version is empty; pass the version of a ScheduledMessage")
         deadline: Deadline = self._connection.deadline(timeout)
         if (staging := self._current_staging()) is not None:
+            if if_version is not None:
+                raise TypeError("if_version= does not work in a transaction; cancel outside it")
             with staging.call():
                 view = await self._connection.topic(topic, deadline)
                 message = scheduling.cancellation_of(view.topic_id, message_id)
                 return (await staging.schedule(topic, message, deadline)).replaced
         view = await self._connection.topic(topic, deadline)
-        return await scheduling.cancel(self._connection, topic, view.topic_id, message_id, deadline)
+        return await scheduling.cancel(
+            self._connection, topic, view.topic_id, message_id, deadline, if_version=if_version or ""
+        )

@@ -32,8 +32,11 @@ def test_what_is_produced_for_later_is_listed_cancelled_and_sent(cli: Cli) -> No
         "cron": "",
         "timezone": "",
         "reason": "",
+        "version": listed[first["id"]]["version"],
     }
-    assert cli.text("scheduled", "cancel", topic, "nightly") == "cancelled nightly\n"
+    cancel = ("scheduled", "cancel", topic, "nightly", "--if-version")
+    cli.refusal(*cancel, listed[first["id"]]["version"])
+    assert cli.text(*cancel, listed["nightly"]["version"]) == "cancelled nightly\n"
     assert "no scheduled message" in cli.refusal("scheduled", "cancel", topic, "nightly")
     assert "--id names one" in cli.refusal("produce", topic, "--delay", "1h", "--id", "a", stdin=b"a\nb\n")
     assert len(cli.text("scheduled", "list", topic).splitlines()) == 3

@@ -364,10 +364,32 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
     cli.text("tasks", "pause", name, "--order", "acme")
     assert "acme" in cli.text("tasks", "status", name)
     (status,) = cli.json("tasks", "status", name)
-    assert status["paused_orders"] == [{"order": "acme", "failed_job": None, "is_requested": True}]
+    assert status["paused_orders"] == [
+        {"order": "acme", "failed_job": None, "failure_id": None, "is_requested": True}
+    ]
     for was_paused in (True, False):
         resumed = cli.json("tasks", "resume", name, "--order", "acme")
-        assert resumed == [{"order": "acme", "was_paused": was_paused, "is_paused": False, "skipped": None}]
+        assert resumed == [{"order": "acme", "was_paused": was_paused, "is_paused": False}]
+
+
+def test_a_failed_job_is_skipped_once_and_done_jobs_are_replayed_once(cli: Cli, name):
+    with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
+
+        @app.task(name="book", order="all", on_failed="pause", retries=0)
+        def book(divisor: int) -> float:
+            return 1 / divisor
+
+        first, second = book.enqueue(0), book.enqueue(1)
+        with working(app):
+            failure_id = block_until(lambda: first.info().failure_id)
+            assert failure_id in cli.refusal("tasks", "resume", name, "--order", "all")
+            assert first.id in cli.refusal("tasks", "retry", name, second.id)
+            assert cli.json("tasks", "skip", name, failure_id) == [{"id": first.id, "state": "skipped"}]
+            cli.refusal("tasks", "skip", name, failure_id)
+            second.result(60)
+        replay = ("tasks", "retry", name, "--state", "done", "-o", "json")
+        runs = [cli.run(*replay), cli.run(*replay), cli.run(*replay, "--replay-name", "again")]
+        assert [json.loads(it.stdout)["retried"] for it in runs] == [1, 0, 1]
 
 
 def test_jobs_are_erased_by_field_or_id(cli: Cli, shop, name):

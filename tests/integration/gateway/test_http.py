@@ -371,6 +371,9 @@ def test_messages_can_be_urgent_and_be_sent_later(gateway: Gateway):
     assert values(gateway.ok("GET", read)) == ["soon"], "the urgent one is in a topic of its own"
     (waiting,) = gateway.ok("GET", f"/v1/topics/{topic}/scheduled")["scheduled"]
     assert (waiting["id"], waiting["key"]) == ("reminder", "k")
+    gateway.ok("POST", to, {"value": "replaced", "delay": 3600, "id": "reminder"})
+    stale = f"/v1/topics/{topic}/scheduled/reminder?if_version={waiting['version']}"
+    assert gateway.call("DELETE", stale).status == 404
     gateway.ok("DELETE", f"/v1/topics/{topic}/scheduled/reminder")
     assert gateway.call("DELETE", f"/v1/topics/{topic}/scheduled/reminder").status == 404
     for fields, reason in (

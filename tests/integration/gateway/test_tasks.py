@@ -308,10 +308,11 @@ async def test_an_order_value_is_paused_listed_and_resumed(cluster, gateway: Gat
             first, second = await enqueue(0), await enqueue(1)
             assert (await send("POST", "/pause?order=other"))["is_paused"]
             await until(has_failure)
+            failure_id = (await send("GET", f"/jobs/{first}"))["failure_id"]
             assert await send("GET", "/paused") == {
                 "orders": [
-                    {"order": "a/b", "failed_job": first, "is_requested": False},
-                    {"order": "other", "failed_job": None, "is_requested": True},
+                    {"order": "a/b", "failed_job": first, "failure_id": failure_id, "is_requested": False},
+                    {"order": "other", "failed_job": None, "failure_id": None, "is_requested": True},
                 ],
                 "complete": True,
             }
@@ -319,7 +320,11 @@ async def test_an_order_value_is_paused_listed_and_resumed(cluster, gateway: Gat
             assert (job["order"], job["is_order_paused"], job["blocked_by"]) == ("a/b", True, first)
             await send("POST", "/pause?order=a%2Fb")
             resumed = [await send("POST", "/resume?order=a%2Fb") for _ in range(2)]
-            assert [(it["is_paused"], it["skipped"]) for it in resumed] == [(True, None), (False, first)]
+            assert [it["is_paused"] for it in resumed] == [True, True]
+            skip = f"/skip?failure_id={failure_id}"
+            for path, status in ((f"/jobs/{second}/retry", 400), (skip, 204), (skip, 404)):
+                response = await asyncio.to_thread(gateway.call, "POST", f"/v1/apps/{name}{path}")
+                assert response.status == status
             assert (await send("GET", f"/jobs/{second}?wait=30"))["state"] == "done"
 
 

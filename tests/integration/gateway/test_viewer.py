@@ -52,6 +52,7 @@ BODIES = {
     "/v1/apps/{app}/jobs/{job}/signals": {"name": "approved"},
     "/v1/apps/{app}/pause": {"order": "acme"},
     "/v1/apps/{app}/resume": {"order": "acme"},
+    "/v1/apps/{app}/skip": {"failure_id": "broken:1:0"},
     "/v1/groups/{group}/members/{member}/commit": {"done": "x"},
     "/v1/groups/{group}/offsets": {"topic": "orders", "to": "end"},
     "/v1/groups/{group}/skips": {"topic": "orders", "partition": 0, "offset": 1},

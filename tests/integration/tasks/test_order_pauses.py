@@ -70,8 +70,8 @@ def test_a_paused_value_waits_while_others_run(world, jobs_before):
     assert (booked, paused(world.app)) == ([9, 0, 1, 2], [])
 
 
-@pytest.mark.parametrize(("action", "entries"), [("retry", [1, 2, 3]), ("resume", [1, 3])])
-def test_a_failed_job_keeps_its_place_until_a_retry_or_a_resume(world, action, entries):
+@pytest.mark.parametrize(("action", "entries"), [("retry", [1, 2, 3]), ("skip", [1, 3])])
+def test_a_failed_job_keeps_its_place_until_a_retry_or_a_skip(world, action, entries):
     book, booked, failing = ledger(world.app, on_failed="pause")
     failing.add(2)
     _, second, third = (book.enqueue("ann", entry) for entry in (1, 2, 3))
@@ -84,9 +84,48 @@ def test_a_failed_job_keeps_its_place_until_a_retry_or_a_resume(world, action, e
     failing.clear()
     world.app.pause(order="ann")
     assert world.app.resume(order="ann") == PausedOrder(order="ann", failed_job=second.id, is_requested=True)
-    second.retry() if action == "retry" else world.app.resume(order="ann")
+    held = world.app.resume(order="ann")
+    assert (held.is_requested, held.failure_id) == (False, second.info().failure_id)
+    second.retry() if action == "retry" else world.app.skip(held.failure_id)
     world.until_state(third, "done")
     assert (booked, paused(world.app)) == (entries, [])
+
+
+def test_a_skip_acts_only_on_the_failure_that_it_names(world):
+    book, booked, failing = ledger(app := world.app, on_failed="pause")
+    failing.update((1, 2))
+    first, second, third = (book.enqueue("ann", entry) for entry in (1, 2, 3))
+    world.start()
+    before_retry = world.until_state(first, "failed").failure_id
+    first.retry()
+    seen = world.until_state(first, "failed").failure_id
+    assert (app.skip(before_retry), first.info().failure_id) == (False, seen)
+    assert app.skip(seen)
+    world.until_state(second, "failed")
+    assert (app.skip(seen), app.resume(order="ann").failed_job) == (False, second.id)
+    assert (third.info().blocked_by, booked) == (second.id, [])
+    with pytest.raises(InvalidConfig):
+        app.skip(second.id)
+
+
+def test_a_skipped_parent_leaves_the_failure_of_its_child(millpond_tasks):
+    book, booked, failing = ledger(app := App("shop"), on_failed="pause")
+
+    @app.task(name="transfer", order="{account}", on_failed="pause", retries=0)
+    def transfer(account: str) -> None:
+        current().call("entry", book.later(account, 1))
+
+    failing.add(1)
+    parent = transfer.enqueue("ann")
+    book.enqueue("ann", 2)
+    millpond_tasks.drain()
+    assert app.skip(parent.info().failure_id)
+    millpond_tasks.drain()
+    (child,) = (it for it in paused(app) if it.failure_id)
+    assert (child.failed_job != parent.id, booked) == (True, [])
+    assert app.skip(child.failure_id)
+    millpond_tasks.drain()
+    assert (booked, paused(app)) == ([2], [])
 
 
 def test_a_retry_does_not_lift_a_requested_pause(millpond_tasks):
@@ -133,7 +172,7 @@ def test_a_worker_adds_the_option_that_a_caller_lacks(real):
     assert (real.app.job(second.id).info().state, booked) == ("scheduled", [])
 
 
-@pytest.mark.parametrize(("action", "entries"), [("retry", [1, 2, 3]), ("resume", [2, 3])])
+@pytest.mark.parametrize(("action", "entries"), [("retry", [1, 2, 3]), ("skip", [2, 3])])
 def test_a_failed_child_keeps_its_place_within_the_turn_of_its_parent(millpond_tasks, action, entries):
     book, booked, failing = ledger(app := App("shop"), on_failed="pause")
 
@@ -151,7 +190,7 @@ def test_a_failed_child_keeps_its_place_within_the_turn_of_its_parent(millpond_t
     (pause,) = paused(app)
     assert (pause.order, booked) == ("ann", [])
     failing.clear()
-    app.job(pause.failed_job).retry() if action == "retry" else app.resume(order="ann")
+    app.job(pause.failed_job).retry() if action == "retry" else app.skip(pause.failure_id)
     millpond_tasks.drain()
     assert (booked, paused(app)) == (entries, [])
 

@@ -250,7 +250,12 @@ class AdminCaller(Program):
 
     async def _check_schedule(self, client: Client, name: str) -> None:
         async with client.producer() as producer:
+            await producer.schedule(TOPIC, b"replaced", delay=30 * 86_400, id=name)
+            seen = await client.admin.find_scheduled(TOPIC, name)
             await producer.schedule(TOPIC, b"later", delay=30 * 86_400, id=name)
+            if seen is not None:
+                is_cancelled = await producer.cancel(TOPIC, name, if_version=seen.version)
+                _check("whether an old version cancels its replacement", is_cancelled, False)
         _check("whether it is found", await client.admin.find_scheduled(TOPIC, name) is not None, True)
         _check(
             "whether it is listed", name in {it.id for it in await client.admin.list_scheduled(TOPIC)}, True

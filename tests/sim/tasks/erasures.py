@@ -19,7 +19,7 @@ from millpond.errors import OperationTimeout
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.erasing import erase_jobs
 from millpond.tasks._rules.erasure_search import Search
-from millpond.tasks._rules.pauses import resume_order
+from millpond.tasks._rules.pauses import skip_failure
 from tests.sim.tasks import ordered
 from tests.sim.tasks.judge import require
 from tests.sim.tasks.steps import FAULTS_MS, Stopped
@@ -142,16 +142,17 @@ class Run(ordered.Run):
             while not eraser.is_dead:
                 await Sleep(500)
 
-    async def resume(self):
+    async def skip(self):
         """Failed jobs are skipped, except those with the value 0 until they are erased."""
         while True:
             await Sleep(10_000)
             is_left = self.erased is None and self.world.fault_rate
-            for value in ("1",) if is_left else ("0", "1"):
-                await self.insist(lambda jobs, value=value: resume_order(jobs.port, value))
+            for status in list(self.statuses.values()):
+                if status.keeps_place and not (is_left and status.call.pause_label == "0"):
+                    await self.insist(lambda jobs, it: skip_failure(jobs.port, it), status.failure_id)
 
     def play(self):
-        for work in (self.operate(), self.resume()):
+        for work in (self.operate(), self.skip()):
             self.world.start(work)
         super().play()
         self.world.run(STALLED_MS)

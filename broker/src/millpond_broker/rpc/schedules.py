@@ -128,6 +128,7 @@ class ScheduleService:
             request.topic_id,
             repeated=request.repeated,
             guard=_ownership_guard(),
+            if_version=request.if_version,
         )
         if not request.ids:
             return pb.CancelScheduledResponse(cancelled=await cancel(request.id))
@@ -264,6 +265,7 @@ def _scheduled_message(listed: Listed, *, has_value: bool) -> pb.ScheduledMessag
         cron=cron,
         priority=message.priority,
         reason=listed.reason,
+        version=message.version,
         delayed_at_ms=message.delayed_at_ms,
         value=message.value if has_value else None,
         headers=[pb.ScheduledHeader(name=name, value=value) for name, value in headers],

@@ -431,11 +431,13 @@ class ScheduleCoordinator:
                 )
         return message
 
-    async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:
+    async def cancel(
+        self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None, if_version: str = ""
+    ) -> bool:
         """Cancel a message, and return whether there was one. Raises Forbidden, and as `MachineHost.ask`.
 
         `repeated`: the client retries after a lost response. A recent cancellation of the message then counts
-        too.
+        too. With `if_version`, a message with another version stays.
         """
         await self._preload(topic_id, message_id)
         await self._apply_committed_batches()
@@ -443,6 +445,8 @@ class ScheduleCoordinator:
         while (entry := self._machine.find_by_id(topic_id, message_id)) is not None:
             if entry.offset < self.host.leader.high_watermark:
                 self._checked_owner(entry, guard)
+                if if_version and if_version != self._read_message(entry).version:
+                    return False
                 return bool(await self.host.ask(self._remove_request(entry)))
             await self.host.committed(entry.offset + 1)
         made = made_id(message_id)
@@ -665,13 +669,20 @@ class Schedules:
         return await self._coordinator_at(partition).stage(producer, messages, guard)
 
     async def cancel(
-        self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None
+        self,
+        partition: int,
+        topic_id: bytes,
+        message_id: str,
+        *,
+        repeated: bool,
+        guard: Guard,
+        if_version: str,
     ) -> bool:
         """Cancel a message, and return whether it existed. Raises as `ScheduleCoordinator.cancel` and
         `Coordinators.at`.
         """
         return await self._coordinator_at(partition).cancel(
-            topic_id, message_id, repeated=repeated, guard=guard
+            topic_id, message_id, repeated=repeated, guard=guard, if_version=if_version
         )
 
     async def find(self, partition: int, topic_id: bytes, message_id: str) -> Listed | None:

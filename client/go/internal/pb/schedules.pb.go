@@ -629,7 +629,9 @@ type CancelScheduledRequest struct {
 	// This is a retry: an earlier attempt got no response, and may have cancelled the message.
 	Repeated bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// Instead of `id`: up to 1,000 messages. One that the caller may not cancel is skipped.
-	Ids           []string `protobuf:"bytes,5,rep,name=ids,proto3" json:"ids,omitempty"`
+	Ids []string `protobuf:"bytes,5,rep,name=ids,proto3" json:"ids,omitempty"`
+	// Cancel a message only if it has this version. Empty: whatever its version is.
+	IfVersion     string `protobuf:"bytes,6,opt,name=if_version,json=ifVersion,proto3" json:"if_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -699,9 +701,16 @@ func (x *CancelScheduledRequest) GetIds() []string {
 	return nil
 }
 
+func (x *CancelScheduledRequest) GetIfVersion() string {
+	if x != nil {
+		return x.IfVersion
+	}
+	return ""
+}
+
 type CancelScheduledResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False: there was no such message, or it is being posted.
+	// False: there was no such message, it has another version, or it is being posted.
 	Cancelled bool `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// The messages of `ids` that are cancelled.
 	CancelledIds  []string `protobuf:"bytes,2,rep,name=cancelled_ids,json=cancelledIds,proto3" json:"cancelled_ids,omitempty"`
@@ -1261,7 +1270,9 @@ type ScheduledMessage struct {
 	Value   []byte             `protobuf:"bytes,8,opt,name=value,proto3,oneof" json:"value,omitempty"`
 	Headers []*ScheduledHeader `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty"`
 	// When the message's delay began, by its coordinator's clock. 0: it has no delay, or that is not known.
-	DelayedAtMs   int64 `protobuf:"varint,10,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
+	DelayedAtMs int64 `protobuf:"varint,10,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
+	// Changes when the message is replaced by a different one. All runs of a recurring message share it.
+	Version       string `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1366,6 +1377,13 @@ func (x *ScheduledMessage) GetDelayedAtMs() int64 {
 	return 0
 }
 
+func (x *ScheduledMessage) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
 var File_millpond_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_millpond_v1_schedules_proto_rawDesc = "" +
@@ -1420,13 +1438,15 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\vScheduledId\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06due_ms\x18\x02 \x01(\x03R\x05dueMs\x12\x1a\n" +
-	"\breplaced\x18\x03 \x01(\bR\breplaced\"\x8f\x01\n" +
+	"\breplaced\x18\x03 \x01(\bR\breplaced\"\xae\x01\n" +
 	"\x16CancelScheduledRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x1a\n" +
 	"\brepeated\x18\x04 \x01(\bR\brepeated\x12\x10\n" +
-	"\x03ids\x18\x05 \x03(\tR\x03ids\"\\\n" +
+	"\x03ids\x18\x05 \x03(\tR\x03ids\x12\x1d\n" +
+	"\n" +
+	"if_version\x18\x06 \x01(\tR\tifVersion\"\\\n" +
 	"\x17CancelScheduledResponse\x12\x1c\n" +
 	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x12#\n" +
 	"\rcancelled_ids\x18\x02 \x03(\tR\fcancelledIds\"_\n" +
@@ -1471,7 +1491,7 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\x0eScannedMessage\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1a\n" +
 	"\bposition\x18\x02 \x03(\x04R\bposition\x127\n" +
-	"\amessage\x18\x03 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"\xd8\x02\n" +
+	"\amessage\x18\x03 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"\xf2\x02\n" +
 	"\x10ScheduledMessage\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06due_ms\x18\x02 \x01(\x03R\x05dueMs\x12\x15\n" +
@@ -1484,7 +1504,8 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\x05value\x18\b \x01(\fH\x01R\x05value\x88\x01\x01\x126\n" +
 	"\aheaders\x18\t \x03(\v2\x1c.millpond.v1.ScheduledHeaderR\aheaders\x12\"\n" +
 	"\rdelayed_at_ms\x18\n" +
-	" \x01(\x03R\vdelayedAtMsB\x06\n" +
+	" \x01(\x03R\vdelayedAtMs\x12\x18\n" +
+	"\aversion\x18\v \x01(\tR\aversionB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_value2\xf2\x03\n" +
 	"\x0fScheduleService\x12G\n" +

@@ -81,6 +81,8 @@ class ScheduledMessage(AsDict):
     """The time zone of `cron`. Empty if the message is sent only once."""
     reason: str
     """Why the message has not been sent although it is due. Empty if nothing is wrong."""
+    version: str = ""
+    """Changes when a different message replaces this one. Pass it to `cancel` as `if_version`."""
     value: bytes | None = None
     """The message's value. Set only if it was requested."""
     headers: Mapping[str, bytes] = field(default_factory=dict)

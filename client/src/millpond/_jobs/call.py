@@ -73,6 +73,12 @@ class Member(Struct, frozen=True, omit_defaults=True):
     """Whether the member's owner reports its end. For a legacy SDK's batch, its worker counts it."""
 
 
+ALL_WAKES: Final = 1 << 62
+"""A count of wake-ups above any real one. As a pause's `seen`, it keeps a signal that came earlier from
+ending a snooze.
+"""
+
+
 class Pause(Struct, frozen=True, omit_defaults=True):
     """The step in which a suspended job waits."""
 

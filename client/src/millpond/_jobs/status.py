@@ -21,7 +21,7 @@ from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Found, Put, Stored
-from millpond._jobs.call import NULL, TaskCall, encode
+from millpond._jobs.call import ALL_WAKES, NULL, TaskCall, encode
 from millpond._jobs.output.stored import Output
 from millpond._jobs.ownership import Owned
 from millpond._jobs.sizes import VALUE_BYTES_MAX
@@ -308,6 +308,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.may_still_run and not self.is_cancel_requested
 
     @property
+    def is_snoozing(self) -> bool:
+        """Whether the job is suspended for a snooze, and not in one of its steps."""
+        return self.is_suspended and self.call.pause is not None and self.call.pause.seen == ALL_WAKES
+
+    @property
     def is_being_withdrawn(self) -> bool:
         """Whether the job is cancelled as soon as its message is taken out of its queue."""
         return self.phase == "open" and self.is_cancel_requested
@@ -322,6 +327,13 @@ class Status(Struct, frozen=True, omit_defaults=True):
     def keeps_place(self) -> bool:
         """Whether the job has ended without a result, and pauses its FIFO until it is retried or skipped."""
         return self.is_final and self.owned is not None and self.owned.ticket is not None
+
+    @property
+    def failure_id(self) -> str | None:
+        """Names the failure after which the job keeps its place: the job, its ticket and its retries."""
+        if self.owned is None or self.owned.ticket is None or not self.is_final:
+            return None
+        return f"{self.call.id}:{self.owned.ticket.id}:{self.owned.retries}"
 
     @property
     def awaits_batch(self) -> bool:
@@ -509,6 +521,11 @@ class View(NamedTuple):
         return "queued"
 
     @property
+    def is_delayed_in_queue(self) -> bool:
+        """Whether a failed attempt or a snooze has put the job's message off."""
+        return self.state == "retrying" or (self.found is not None and self.found.is_put_off)
+
+    @property
     def is_waiting(self) -> bool:
         """Whether the job is scheduled because it waits in a step, for its batch or for its order."""
         if self.state != "scheduled":
@@ -670,6 +687,8 @@ class JobInfo(AsDict):
     """Whether that value is paused, by request or by a failed job."""
     blocked_by: str | None = field(default=None, compare=False)
     """The ID of the job that holds that value, if it is another job."""
+    failure_id: str | None = None
+    """The ID to pass to `App.skip`, while this job's failure pauses its order value."""
 
     @property
     def is_final(self) -> bool:
@@ -728,6 +747,7 @@ def info_of(view: View) -> JobInfo:
         batch=None if call.member is None else call.member.batch,
         waits_for="order" if status.awaited_fifo else None,
         is_ordered=bool(call.order),
+        failure_id=status.failure_id,
         is_waiting=view.is_waiting,
         step=step,
         waited=first_wait(call, status.started_ms, attempts, is_repeat=status.is_repeat),

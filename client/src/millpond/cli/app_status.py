@@ -172,9 +172,10 @@ def print_status(status: AppStatus) -> None:
     if status.paused_orders:
         print()
         paused = [
-            (it.order, "yes" if it.is_requested else "no", it.failed_job) for it in status.paused_orders
+            (it.order, "yes" if it.is_requested else "no", it.failed_job, it.failure_id)
+            for it in status.paused_orders
         ]
-        print_table(["PAUSED ORDER", "REQUESTED", "FAILED JOB"], paused)
+        print_table(["PAUSED ORDER", "REQUESTED", "FAILED JOB", "FAILURE ID"], paused)
         if len(paused) == PAUSED_MAX:
             print(f"only {PAUSED_MAX} paused order values are listed")
     if status.periodic:

@@ -254,17 +254,18 @@ class Queue:
             self._with_scheduler(Scheduler.produce_due)
         self._run(self._writer.produce_many, [(key, value)], later(when, id, priority, headers))
 
-    def cancel(self, id: str) -> bool:  # noqa: A002 - as on a cluster
+    def cancel(self, id: str, *, if_version: str | None = None) -> bool:  # noqa: A002 - as on a cluster
         """Cancel a scheduled record.
 
         Args:
             id: The ID that was passed to `Queue.schedule`.
+            if_version: Cancel it only if it still has this `ScheduledMessage.version`.
 
         Returns:
             True if the record was cancelled. False if there is no such record, or it is too late to cancel
             it.
         """
-        return bool(self._with_scheduler(lambda scheduler: scheduler.cancel([id])))
+        return bool(self._with_scheduler(lambda scheduler: scheduler.cancel([id], if_version)))
 
     def find_scheduled(self, id: str) -> ScheduledMessage | None:  # noqa: A002 - as on a cluster
         """Look up a scheduled record.

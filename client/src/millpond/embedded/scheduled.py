@@ -42,6 +42,7 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond.wire.records.batch import Batch, Producer, encode_batch
 from millpond.wire.records.record import Headers
+from millpond.wire.schedules import version_of
 
 MESSAGES_MAX: Final = 1_000
 """The most messages that are produced, or moved, in one step. The rest follow at the next `Intake.poll`."""
@@ -145,10 +146,13 @@ class Scheduler:
             while log is not None and self._produce(log):
                 pass
 
-    def cancel(self, names: Sequence[str]) -> list[str]:
+    def cancel(self, names: Sequence[str], if_version: str | None = None) -> list[str]:
         """Remove the messages with these ids in one write, and return the ids that had a message."""
         with self._own_turn() as log:
             numbers = {name: self._named[name.encode()] for name in names if name.encode() in self._named}
+            if log is not None and if_version is not None:
+                found = {name: _described(self._read_message(log, at)) for name, at in numbers.items()}
+                numbers = {name: at for name, at in numbers.items() if found[name].version == if_version}
             if log is not None and numbers:
                 self._write(log, [_marker_batch(_REMOVED, json.dumps(list(numbers.values())).encode())])
                 self._trim_log(log)
@@ -451,6 +455,7 @@ def _described(record: RawRecord) -> ScheduledMessage:
         record.value or b"",
         *(name.encode() + value for name, value in headers.multi_items()),
     )
+    when = (cron, timezone) if cron else int(due_ms)
     return ScheduledMessage(
         topic=TOPIC,
         id=record.headers.get(ID, b"").decode(),
@@ -461,6 +466,7 @@ def _described(record: RawRecord) -> ScheduledMessage:
         cron=cron,
         timezone=timezone,
         reason="",
+        version=version_of(record.value, record.key, headers.multi_items(), priority=priority, when=when),
         value=record.value,
         headers=dict(headers),
     )

@@ -173,11 +173,11 @@ class SingleMessages:
         return None
 
     def retry_now(self, group: str, key: bytes) -> None:
-        """End the retry delay of the message with this key, if it has one."""
+        """End the retry delay or the snooze of the message with this key, if it has one."""
         found = self.find(group, key)
         offsets = [] if found is None else [found.record.offset]
         while found is not None and offsets:  # again if its failure was not stored yet
-            retry = partial(administration.retry_now, offsets=offsets, now_ms=_now_ms())
+            retry = partial(administration.retry_now, offsets=offsets, now_ms=_now_ms(), only_failed=False)
             _, offsets = self._work.change(group, self._place_of(found), retry)
 
     def redrive_newest(self, group: str, key: bytes) -> None:

@@ -22,7 +22,7 @@ directory or memory. Job records and their owner are in `millpond._jobs`. The ot
 - Working: `worker` opens the queues, `dispatch` handles each message, `handling` decides whether its job
   runs, and `body` calls the task's function. `context` is the API for that function. `_working` and `_steps`
   have the components.
-- Administering: `admin`, with `scans`, `_queues` and `_demand`.
+- Administering: `admin`, with `scans`, `_replays`, `_queues` and `_demand`.
 """
 
 from typing import TYPE_CHECKING, Any

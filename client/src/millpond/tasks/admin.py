@@ -31,6 +31,7 @@ from millpond.tasks._body_sends import (
 from millpond.tasks._demand import AppDemand, demand_of_app
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
+from millpond.tasks._replays import replay
 from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.describing import with_steps
 from millpond.tasks._rules.erasing import JobErasure
@@ -38,7 +39,7 @@ from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
 from millpond.tasks._rules.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
-from millpond.tasks._rules.pauses import PausedOrder, pause_order, paused_orders, resume_order
+from millpond.tasks._rules.pauses import PausedOrder, pause_order, paused_orders, resume_order, skip_failure
 from millpond.tasks._rules.releases import declared_task
 from millpond.tasks._rules.schedules import (
     ScheduleInfo,
@@ -287,8 +288,8 @@ class JobCalls:
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. Child jobs without a result run again, unless the job has already
-        handled their failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest of
-        its delay, and any other unfinished job is left unchanged.
+        handled their failure and continued. Without `from_step`, a job that is `"retrying"` or snoozed skips
+        the rest of its delay, and any other unfinished job is left unchanged.
 
         Args:
             id: The job's ID.
@@ -460,19 +461,44 @@ class JobCalls:
                 return await self.cancel(job) not in ("done", "failed", "expired")
             return False
 
+        ids = await self._ids_in(state, queue, chooses)
+        if dry_run:
+            return len(ids)
+        if action == "retry":
+            return await self.retry_many(ids)
+        return sum(await for_each(self._jobs.port, ids, cancel))
+
+    async def _ids_in(self, state: State, queue: str | None, chooses: Chooser) -> list[str]:
         ids = list[str]()
         before = None
         while True:
             page = await self.jobs(state=state, queue=queue, limit=LIST_MAX, before=before)
             ids += [info.id for info in page if chooses(info)]
             if len(page) < LIST_MAX:
-                break
+                return ids
             before = page[-1].id
-        if dry_run:
-            return len(ids)
-        if action == "retry":
-            return await self.retry_many(ids)
-        return sum(await for_each(self._jobs.port, ids, cancel))
+
+    async def replay(self, wanted: JobFilter, *, name: str = "", dry_run: bool = False) -> int:
+        """Run the done jobs that match a filter again, as new jobs with the same arguments.
+
+        Jobs with the same `order` value keep the order of their enqueues. Children are left out, since the
+        parent's copy calls its own, and so are the copies from earlier replays.
+
+        Args:
+            wanted: The filter. Its `state` must be `"done"` or `None`.
+            name: Each job is replayed once per name, so the call is safe to repeat.
+            dry_run: Whether to only count the jobs.
+
+        Returns:
+            The number of new jobs.
+
+        Raises:
+            InvalidRequest: A matching job is a batch's `then`, or has begun a new run. Nothing is enqueued.
+        """
+        if wanted.state not in (None, "done"):
+            raise InvalidConfig(key="state", reason="to replay jobs, it must be done")
+        ids = await self._ids_in("done", wanted.queue, wanted.matches)
+        return await replay(self._jobs, ids, name, dry_run=dry_run)
 
     async def pause(self, *, order: str) -> None:
         """Pause an order value, so that its jobs wait until it is resumed.
@@ -489,22 +515,32 @@ class JobCalls:
         await pause_order(self._jobs.port, order)
 
     async def resume(self, *, order: str) -> PausedOrder | None:
-        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
-
-        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
-        end of its order.
+        """Undo `pause` for an order value. Repeating the call has no effect.
 
         Args:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Returns:
-            Why the value was paused, or `None` if it was not. If that has `is_requested` and a `failed_job`,
-            the job still holds the value.
+            Why the value was paused, or `None` if it was not. If that has a `failed_job`, the job still holds
+            the value until you retry it or call `skip`.
 
         Raises:
             InvalidConfig: `order` is not a string.
         """
         return await resume_order(self._jobs.port, order)
+
+    async def skip(self, failure_id: str) -> bool:
+        """Skip a failed job that holds its order value, so that the later jobs run.
+
+        The job stays failed, and a later retry puts it at the end of its order. A requested pause stays.
+
+        Args:
+            failure_id: The `failure_id` of the job's `JobInfo`, or of its `PausedOrder`.
+
+        Returns:
+            `False` if the job was already skipped or retried. Nothing changes then.
+        """
+        return await skip_failure(self._jobs.port, failure_id)
 
     async def paused_orders(self, *, limit: int = 1000) -> list[PausedOrder]:
         """List the paused order values, sorted by value.

@@ -31,7 +31,7 @@ from millpond.tasks._bulk import BulkTask
 from millpond.tasks._including import checked_names, import_all
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
-from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order
+from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order, skip_failure
 from millpond.tasks._stored import Sending, abegin_sends, begin_sends, send_prepared, tasks_of
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.deferral import adefault_deferral, default_deferral
@@ -317,7 +317,7 @@ class App:
                 template, and all tasks of the app share it.
             on_failed: What happens to the later jobs with its `order` value when a job fails or expires. With
                 `"continue"`, the default, they run. With `"pause"`, they wait until the job is retried, which
-                runs it first, or until `resume` skips it.
+                runs it first, or until you pass its failure to `App.skip`.
             cron: A five-field cron expression that runs the task periodically, without arguments.
             timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC, and to
                 `TIME_ZONE` for the app of a Django project.
@@ -647,17 +647,14 @@ class App:
         await self.session.acall(lambda jobs: pause_order(jobs.port, order), repeats=True)
 
     def resume(self, *, order: str) -> PausedOrder | None:
-        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
-
-        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
-        end of its order.
+        """Undo `pause` for an order value. Repeating the call has no effect.
 
         Args:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Returns:
-            Why the value was paused, or `None` if it was not. If that has `is_requested` and a `failed_job`,
-            the job still holds the value.
+            Why the value was paused, or `None` if it was not. If that has a `failed_job`, the job still holds
+            the value until you retry it or call `skip`.
 
         Raises:
             InvalidConfig: `order` is not a string.
@@ -665,22 +662,45 @@ class App:
         return self.session.call(lambda jobs: resume_order(jobs.port, order))
 
     async def aresume(self, *, order: str) -> PausedOrder | None:
-        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
-
-        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
-        end of its order.
+        """Undo `pause` for an order value. Repeating the call has no effect.
 
         Args:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Returns:
-            Why the value was paused, or `None` if it was not. If that has `is_requested` and a `failed_job`,
-            the job still holds the value.
+            Why the value was paused, or `None` if it was not. If that has a `failed_job`, the job still holds
+            the value until you retry it or call `skip`.
 
         Raises:
             InvalidConfig: `order` is not a string.
         """
         return await self.session.acall(lambda jobs: resume_order(jobs.port, order))
+
+    def skip(self, failure_id: str) -> bool:
+        """Skip a failed job that holds its order value, so that the later jobs run.
+
+        The job stays failed, and a later retry puts it at the end of its order. A requested pause stays.
+
+        Args:
+            failure_id: The `failure_id` of the job's `JobInfo`, or of its `PausedOrder`.
+
+        Returns:
+            `False` if the job was already skipped or retried. Nothing changes then.
+        """
+        return self.session.call(lambda jobs: skip_failure(jobs.port, failure_id))
+
+    async def askip(self, failure_id: str) -> bool:
+        """Skip a failed job that holds its order value, so that the later jobs run.
+
+        The job stays failed, and a later retry puts it at the end of its order. A requested pause stays.
+
+        Args:
+            failure_id: The `failure_id` of the job's `JobInfo`, or of its `PausedOrder`.
+
+        Returns:
+            `False` if the job was already skipped or retried. Nothing changes then.
+        """
+        return await self.session.acall(lambda jobs: skip_failure(jobs.port, failure_id))
 
     def erase(
         self,

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import Pause, TaskCall, key_of, order_of, pause_label_of
+from millpond._jobs.call import ALL_WAKES, Pause, TaskCall, key_of, order_of, pause_label_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
 from millpond.tasks._raised import Deadlock
@@ -46,10 +46,6 @@ RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[AttemptOutcom
 
 SHORT_SNOOZE_SECONDS: Final = 1.0
 """A snooze up to this long waits in its queue, even if the job has steps."""
-ALL_WAKES: Final = 1 << 62
-"""A count of wake-ups above any real one. As a pause's `seen`, it keeps a signal that came earlier from
-ending the snooze.
-"""
 
 _log: Final = logging.getLogger("millpond")
 

@@ -351,8 +351,8 @@ class Job(Generic[R]):
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. A child job that ended without a result runs again too, unless this
-        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest
-        of its delay, and any other unfinished job is left unchanged.
+        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` or snoozed
+        skips the rest of its delay, and any other unfinished job is left unchanged.
 
         Args:
             from_step: The name of a step. Its outcome and those of all later steps are discarded, so they run
@@ -371,8 +371,8 @@ class Job(Generic[R]):
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. A child job that ended without a result runs again too, unless this
-        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest
-        of its delay, and any other unfinished job is left unchanged.
+        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` or snoozed
+        skips the rest of its delay, and any other unfinished job is left unchanged.
 
         Args:
             from_step: The name of a step. Its outcome and those of all later steps are discarded, so they run

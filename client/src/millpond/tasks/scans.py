@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
@@ -114,8 +114,13 @@ async def for_each(port: Port, items: Sequence[T], work: Callable[[T], Coroutine
 
 
 async def retry_in_order(jobs: Jobs, ids: Sequence[str]) -> int:
-    """Retry jobs, and count them. Those with one order value join their FIFO one by one, the oldest first, so
-    a call that is interrupted and repeated keeps their order too (rule J21).
+    """Retry jobs, and count them."""
+    return await start_in_order(jobs, ids, jobs.retry)
+
+
+async def start_in_order(jobs: Jobs, ids: Sequence[str], again: Callable[[str], Awaitable[object]]) -> int:
+    """Start jobs again, and count the true results. Those with one order value join their FIFO one by one,
+    the oldest first, so a call that is interrupted and repeated keeps their order too (rule J21).
     """
     fifos: dict[str, list[tuple[int, str, int, str]]] = {}
     for start in range(0, len(ids), TOGETHER):
@@ -133,8 +138,7 @@ async def retry_in_order(jobs: Jobs, ids: Sequence[str]) -> int:
         count = 0
         for *_, job in sorted(fifo):
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
-                await jobs.retry(job)
-                count += 1
+                count += bool(await again(job))
         return count
 
     return sum(await for_each(jobs.port, list(fifos.values()), retry_fifo))

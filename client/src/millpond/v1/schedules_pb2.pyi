@@ -101,18 +101,20 @@ class ScheduledId(_message.Message):
     def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., replaced: bool = ...) -> None: ...
 
 class CancelScheduledRequest(_message.Message):
-    __slots__ = ("partition", "topic_id", "id", "repeated", "ids")
+    __slots__ = ("partition", "topic_id", "id", "repeated", "ids", "if_version")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     REPEATED_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
+    IF_VERSION_FIELD_NUMBER: _ClassVar[int]
     partition: int
     topic_id: bytes
     id: str
     repeated: bool
     ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, partition: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., repeated: bool = ..., ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    if_version: str
+    def __init__(self, partition: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., repeated: bool = ..., ids: _Optional[_Iterable[str]] = ..., if_version: _Optional[str] = ...) -> None: ...
 
 class CancelScheduledResponse(_message.Message):
     __slots__ = ("cancelled", "cancelled_ids")
@@ -215,7 +217,7 @@ class ScannedMessage(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., position: _Optional[_Iterable[int]] = ..., message: _Optional[_Union[ScheduledMessage, _Mapping]] = ...) -> None: ...
 
 class ScheduledMessage(_message.Message):
-    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers", "delayed_at_ms")
+    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers", "delayed_at_ms", "version")
     ID_FIELD_NUMBER: _ClassVar[int]
     DUE_MS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -226,6 +228,7 @@ class ScheduledMessage(_message.Message):
     VALUE_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     DELAYED_AT_MS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     id: str
     due_ms: int
     key: bytes
@@ -236,4 +239,5 @@ class ScheduledMessage(_message.Message):
     value: bytes
     headers: _containers.RepeatedCompositeFieldContainer[ScheduledHeader]
     delayed_at_ms: int
-    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., delayed_at_ms: _Optional[int] = ...) -> None: ...
+    version: str
+    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., delayed_at_ms: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from millpond.wire.companions import DUE, EXPIRES, LAST_RUN
 from millpond.wire.partitioner import partition_for
 
 SCHEDULED_TOPIC: Final = "__scheduled"
@@ -58,3 +61,19 @@ def partition_of(topic: str, message_id: str) -> int:
     """The partition of `__scheduled` that has the message."""
     made = made_id(message_id)
     return partition_for(f"{topic}/{message_id}".encode(), PARTITIONS) if made is None else made.partition
+
+
+def version_of(
+    value: bytes | None,
+    key: bytes | None,
+    headers: Iterable[tuple[str, bytes]],
+    *,
+    priority: str,
+    when: int | tuple[str, str],
+) -> str:
+    """Return a digest of a scheduled message (rule S1). `when` is its due time in ms, or else its cron and
+    time zone. The headers that differ between runs are then left out.
+    """
+    varying = () if isinstance(when, int) else (DUE, EXPIRES, LAST_RUN)
+    head = (value is None, key, [header for header in headers if header[0] not in varying], priority, when)
+    return hashlib.blake2b(repr(head).encode() + (value or b""), digest_size=8).hexdigest()

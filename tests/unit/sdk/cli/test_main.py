@@ -119,7 +119,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "traces",
         *(f"tasks {name}" for name in "run list show cancel retry signal message purge-failed".split()),
         *("tasks schedules", "tasks schedule", "tasks status", "tasks enqueue", "tasks delete"),
-        *("tasks pause", "tasks resume", "tasks erase"),
+        *("tasks pause", "tasks resume", "tasks skip", "tasks erase"),
         "scheduled list",
         "scheduled cancel",
         *(f"schema {name}" for name in ("register", "check", "list", "show", "delete", "config")),

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import DUE, EXPIRES, LAST_RUN, PRIORITIES
+from millpond.wire.schedules import version_of
 
 MESSAGE: Final = 1
 """The first byte of a message. Other events begin with `[`."""
@@ -104,6 +105,12 @@ class Message(NamedTuple):
         return (
             (*headers, (EXPIRES, str(self.due_ms + ttl_ms).encode())) if (ttl_ms := self.ttl_ms) else headers
         )
+
+    @property
+    def version(self) -> str:
+        """What a cancellation names, so that it spares a replacement (rule S1)."""
+        when = (self.cron, self.timezone) if self.cron else self.due_ms
+        return version_of(self.value, self.key, self.headers, priority=PRIORITIES[self.priority], when=when)
 
     def as_single_run(self) -> Message:
         """Return a copy that is produced with the same headers, but does not recur. It has no id, which may

@@ -1,11 +1,10 @@
-"""Routes that pause, resume and list the order values of an app's jobs."""
+"""Routes that pause, resume and list the order values of an app's jobs, and skip failed jobs."""
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
 
+from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Count, HttpCall, Operation
 from millpond_gateway.http.routes.tasks import AppPath, tasks_of
@@ -22,7 +21,12 @@ class ChangedOrder(msgspec.Struct, kw_only=True):
 
     order: str
     is_paused: bool
-    skipped: Annotated[str | None, msgspec.Meta(description="The failed job that was skipped.")] = None
+
+
+class ChosenFailure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The `failure_id` of a job, or of a paused order value."""
+
+    failure_id: str
 
 
 class ListPausedOrders(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -36,6 +40,7 @@ class PausedOrder(msgspec.Struct, kw_only=True):
 
     order: str
     failed_job: str | None
+    failure_id: str | None
     is_requested: bool
 
 
@@ -53,12 +58,15 @@ async def pause_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
 
 
 async def resume_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
-    """Lift the requested pause of an order value, or else skip the failed job that holds it."""
-    order = call.query.order
-    before = await (await tasks_of(gateway, call)).resume(order=order)
-    if before is None or before.is_requested:
-        return ChangedOrder(order=order, is_paused=bool(before and before.failed_job))
-    return ChangedOrder(order=order, is_paused=False, skipped=before.failed_job)
+    """Lift the requested pause of an order value. It stays paused while a failed job holds it."""
+    before = await (await tasks_of(gateway, call)).resume(order=call.query.order)
+    return ChangedOrder(order=call.query.order, is_paused=bool(before and before.failed_job))
+
+
+async def skip_job(gateway: Gateway, call: HttpCall) -> None:
+    """Skip a failed job that holds its order value. The status is 404 if it was skipped or retried."""
+    if not await (await tasks_of(gateway, call)).skip(call.query.failure_id):
+        raise Refusal(404, "UNKNOWN_FAILURE", "nothing was skipped; the job was already skipped or retried")
 
 
 async def list_paused_orders(gateway: Gateway, call: HttpCall) -> PausedOrders:
@@ -71,6 +79,9 @@ async def list_paused_orders(gateway: Gateway, call: HttpCall) -> PausedOrders:
 
 _APP = "/v1/apps/{app}"
 OPERATIONS = (
+    Operation(
+        method="POST", path=f"{_APP}/skip", run=skip_job, query=ChosenFailure, status=204, path_types=AppPath
+    ),
     Operation(
         method="POST",
         path=f"{_APP}/pause",

@@ -47,6 +47,13 @@ class Waiting(msgspec.Struct, kw_only=True):
     cron: str
     timezone: str
     reason: str
+    version: str
+
+
+class Cancellation(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """With `if_version`, a message that has replaced the one with this `version` stays."""
+
+    if_version: Annotated[str, msgspec.Meta(min_length=1)] | None = None
 
 
 class Scheduled(msgspec.Struct, kw_only=True):
@@ -111,6 +118,7 @@ async def list_scheduled(gateway: Gateway, call: HttpCall) -> Scheduled:
                 cron=each.cron,
                 timezone=each.timezone,
                 reason=each.reason,
+                version=each.version,
             )
             for at, each in page
         ],
@@ -154,7 +162,8 @@ async def search_scheduled(gateway: Gateway, call: HttpCall) -> UpcomingMessages
 async def show_scheduled(gateway: Gateway, call: HttpCall) -> UpcomingContent:
     """Show a message that waits, with its value and headers."""
     if (found := await (await gateway.admin()).find_scheduled(call.path.topic, call.path.id)) is None:
-        raise _not_waiting(call.path.id)
+        what = f"no message with the id {call.path.id!r} is waiting; it may have been sent already"
+        raise Refusal(404, "UNKNOWN_MESSAGE", what)
     (decoded,) = await (await gateway.converter()).to_json([found.value])
     return UpcomingContent(
         **_fields_of(found),
@@ -163,16 +172,12 @@ async def show_scheduled(gateway: Gateway, call: HttpCall) -> UpcomingContent:
     )
 
 
-def _not_waiting(name: str) -> Refusal:
-    what = f"no message with the id {name!r} is waiting; it may have been sent already"
-    return Refusal(404, "UNKNOWN_MESSAGE", what)
-
-
 async def cancel(gateway: Gateway, call: HttpCall) -> None:
     """Take back a message that waits."""
     producer = await gateway.cluster.producer()
-    if not await producer.cancel(call.path.topic, call.path.id):
-        raise _not_waiting(call.path.id)
+    if not await producer.cancel(call.path.topic, call.path.id, if_version=call.query.if_version):
+        what = f"nothing was cancelled; the message {call.path.id!r} was sent, cancelled or replaced"
+        raise Refusal(404, "UNKNOWN_MESSAGE", what)
 
 
 _SCHEDULED = "/v1/topics/{topic}/scheduled"
@@ -186,5 +191,5 @@ OPERATIONS = (
     ),
     Operation(method="GET", path=f"{_SCHEDULED}/{{id}}", run=show_scheduled, answer=UpcomingContent),
     Operation(method="GET", path=_SCHEDULED, run=list_scheduled, query=List, answer=Scheduled),
-    Operation(method="DELETE", path=f"{_SCHEDULED}/{{id}}", run=cancel, status=204),
+    Operation(method="DELETE", path=f"{_SCHEDULED}/{{id}}", run=cancel, query=Cancellation, status=204),
 )

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from millpond.errors import InvalidRequest, MillpondError
-from millpond.gateways import jobs_of_batch
+from millpond.gateways import jobs_of_batch, retry_or_explain
 from millpond.tasks import JobInfo, State, StepInfo, TaskAdmin, failure_kind, list_apps
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.gateway import Gateway
@@ -219,6 +219,7 @@ class Job(msgspec.Struct, kw_only=True):
     ]
     is_order_paused: Annotated[bool, msgspec.Meta(description="Whether that value is paused.")]
     blocked_by: Annotated[str | None, msgspec.Meta(description="The other job that holds that value.")]
+    failure_id: Annotated[str | None, msgspec.Meta(description="For `skip`, if its failure pauses it.")]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -295,6 +296,12 @@ class ChangedJob(msgspec.Struct, kw_only=True):
 
     id: str
     state: State
+
+
+class RetriedJob(ChangedJob, kw_only=True):
+    """The state that a job has now. `why` is empty unless its order or a pause keeps it from starting."""
+
+    why: str
 
 
 class RetryJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -495,10 +502,13 @@ async def cancel_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
     return ChangedJob(id=call.path.job, state=state)
 
 
-async def retry_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
-    """Run a job again that has failed, was cancelled or has expired, or end its retry delay."""
-    state = await (await tasks_of(gateway, call)).retry(call.path.job, from_step=call.query.from_step)
-    return ChangedJob(id=call.path.job, state=state)
+async def retry_job(gateway: Gateway, call: HttpCall) -> RetriedJob:
+    """Run a job again that has failed, was cancelled or has expired, or end its retry delay or its snooze.
+
+    The status is 400 if the job is waiting for something else, such as the resume of its order value.
+    """
+    state, why = await retry_or_explain(await tasks_of(gateway, call), call.path.job, call.query.from_step)
+    return RetriedJob(id=call.path.job, state=state, why=why)
 
 
 async def signal_job(gateway: Gateway, call: HttpCall) -> SentSignal:
@@ -588,6 +598,7 @@ def job_of(info: JobInfo) -> Job:
         order=info.order,
         is_order_paused=info.is_order_paused,
         blocked_by=info.blocked_by,
+        failure_id=info.failure_id,
     )
 
 
@@ -632,7 +643,7 @@ OPERATIONS = (
         path=f"{_JOB}/retry",
         run=retry_job,
         query=RetryJob,
-        answer=ChangedJob,
+        answer=RetriedJob,
         path_types=JobPath,
     ),
     Operation(

@@ -168,7 +168,7 @@ class Drop(Struct, frozen=True):
 
 
 class Retry(_Command, frozen=True):
-    """Run a job again that has ended without a result."""
+    """Run a job again that has ended without a result, or wake one that is suspended for a snooze."""
 
     request: Request
     drop: Drop | None = None

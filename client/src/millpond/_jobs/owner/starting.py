@@ -48,6 +48,7 @@ from millpond._jobs.owner.records import (
     with_watcher,
     without_message,
     without_ticket,
+    woken,
 )
 from millpond._jobs.owner.steps import Steps
 from millpond._jobs.owner.unique import free, has_overlapped, take
@@ -559,6 +560,10 @@ def retry(change: Change, command: Retry) -> Answer:
         if status.is_to_be_produced or owned.stale:
             return Later()
         return described(status)
+    if status.is_snoozing and command.drop is None:
+        change.require("start", status.call)
+        save(change, woken(change, with_owned(status, request=request.id)))
+        return Later()
     if not status.is_final and command.drop is None:
         return described(status)
     if status.phase == "done":

@@ -317,11 +317,19 @@ class _PartitionScheduler:
 
 
 async def cancel(
-    connection: Connection, topic: str, topic_id: bytes, message_id: str, deadline: Deadline
+    connection: Connection,
+    topic: str,
+    topic_id: bytes,
+    message_id: str,
+    deadline: Deadline,
+    *,
+    if_version: str = "",
 ) -> bool:
     """Cancel a scheduled message, and return whether it existed. Raises the last error at the deadline."""
     partition = partition_of(connection.view.full_name(topic), message_id)
-    request = pb.CancelScheduledRequest(partition=partition, topic_id=topic_id, id=message_id)
+    request = pb.CancelScheduledRequest(
+        partition=partition, topic_id=topic_id, id=message_id, if_version=if_version
+    )
     return bool((await _send_cancellation(connection, request, deadline)).cancelled)
 
 

@@ -70,11 +70,12 @@ def list_scheduled(common: CommonOptions, topic: str, *, limit: int) -> None:
             each.size_bytes,
             each.priority,
             f"{each.cron} {each.timezone}".strip(),
+            each.version,
             each.reason,
         )
         for each in messages
     ]
-    print_table("ID AT KEY BYTES PRIORITY CRON REASON".split(), rows)
+    print_table("ID AT KEY BYTES PRIORITY CRON VERSION REASON".split(), rows)
 
 
 @command.command("cancel")
@@ -86,8 +87,16 @@ def list_scheduled(common: CommonOptions, topic: str, *, limit: int) -> None:
     is_flag=True,
     help="Cancel all scheduled messages for the topic, including recurring ones.",
 )
+@click.option("--if-version", metavar="VERSION", help="Only this version, as `list` shows it.")
 @common
-def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: bool) -> None:  # noqa: A002 - the argument's name
+def cancel(
+    common: CommonOptions,
+    topic: str,
+    id: str | None,  # noqa: A002 - the argument's name
+    *,
+    everything: bool,
+    if_version: str | None,
+) -> None:
     """Cancel the message with this ID. The exit status is 1 if it was already sent, or does not exist.
 
     Examples:
@@ -96,6 +105,8 @@ def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: boo
     """
     if everything == (id is not None):
         raise click.UsageError("give one of ID and --all")
+    if if_version is not None and (everything or not if_version):
+        raise click.UsageError("--if-version needs an ID, and the version that `list` shows")
     if id is None:
         count = with_client(common, lambda client: client.admin._cancel_scheduled(topic))  # noqa: SLF001 - it is not for programs
         if common.as_objects:
@@ -106,7 +117,7 @@ def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: boo
 
     async def work(client: Client) -> bool:
         async with client.producer() as producer:
-            return await producer.cancel(topic, id)
+            return await producer.cancel(topic, id, if_version=if_version)
 
     is_cancelled = with_client(common, work)
     if common.as_objects:
@@ -114,4 +125,5 @@ def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: boo
     elif is_cancelled:
         print(f"cancelled {id}")
     if not is_cancelled:
-        raise click.ClickException(f"{topic} has no scheduled message {id!r}, or it has been sent")
+        fate = "sent" if if_version is None else "sent or replaced"
+        raise click.ClickException(f"{topic} has no scheduled message {id!r}, or it has been {fate}")

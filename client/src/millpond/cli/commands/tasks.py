@@ -394,6 +394,10 @@ def _change(
     dry_run = options.pop("dry_run")
     step = options.pop("from_step", None)
     force = options.pop("force", False)
+    replay_name = options.pop("replay_name", None)
+    is_replay = action == "retry" and options["state"] == "done"
+    if replay_name is not None and not is_replay:
+        raise click.UsageError("--replay-name needs --state done")
     filters = {name: value for name, value in options.items() if value is not None}
     for name in (name for name, value in filters.items() if isinstance(value, str) and not value.strip()):
         # An empty value, as from an unset variable, would match all jobs.
@@ -411,9 +415,12 @@ def _change(
         job = words[-1]
 
         async def change(tasks: JobCalls) -> str:
-            if action == "retry":
-                return await tasks.retry(job, from_step=step)
-            return await tasks.cancel(job, force=force)
+            if action == "cancel":
+                return await tasks.cancel(job, force=force)
+            state, why = await tasks._jobs.retry_or_explain(job, step=step)  # noqa: SLF001 - not for programs
+            if why:
+                say(f"it cannot start yet. {why}")
+            return state
 
         state = _with_jobs(common, app, change, job)
         _print_state(common, job, state)
@@ -422,7 +429,12 @@ def _change(
 
     app = words[0] if words else None
     wanted = JobFilter(**filters)
-    count = _with_jobs(common, app, lambda tasks: tasks.change_matching(action, wanted, dry_run=dry_run))
+    if is_replay:
+        count = _with_jobs(common, app, lambda it: it.replay(wanted, name=replay_name or "", dry_run=dry_run))
+        if not count:
+            say("no such job is kept, or all were replayed; to repeat that, pass a new --replay-name")
+    else:
+        count = _with_jobs(common, app, lambda tasks: tasks.change_matching(action, wanted, dry_run=dry_run))
     past = "retried" if action == "retry" else "cancelled"
     if common.as_objects:
         common.print_object({past: count, "dry_run": dry_run})
@@ -464,18 +476,22 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
 
 @command.command("retry")
 @click.option("--from-step", metavar="NAME", help="Rerun this step and all later steps.")
+@click.option("--replay-name", metavar="NAME", help="With --state done: each job is replayed once per name.")
 @_job_or_filters
 @common
 def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
     """Retry a failed, cancelled or expired job, or all jobs that match the filters.
 
-    A job that is retrying skips the rest of its delay. Jobs keep their IDs, and jobs with an order run in the
-    order of their first enqueues. Filters match failed jobs unless you pass --state.
+    A job that is retrying or snoozed skips the rest of its delay. The exit status is 1 if the job is waiting
+    for something else, such as a resume. Jobs keep their IDs, and jobs with an order run in the order of
+    their first enqueues. Filters match failed jobs unless you pass --state. With --state done, finished jobs
+    are replayed as new jobs.
 
     Examples:
       millpond tasks retry shop order-17
       millpond tasks retry shop --task mail --text "connection refused"
       millpond tasks retry shop --field customer=acme --state retrying
+      millpond tasks retry shop --field customer=acme --state done --dry-run
     """
     if _change(common, "retry", words, options) == "failed" and not common.as_objects:
         say("it was retried, and has failed again")
@@ -511,25 +527,40 @@ def pause(common: CommonOptions, app: str | None, order: str) -> None:
 @_order
 @common
 def resume(common: CommonOptions, app: str | None, order: str) -> None:
-    """Undo `pause` for an order value, or else skip the failed job that holds it.
-
-    To run that job first, use `retry` instead.
+    """Undo `pause` for an order value. The exit status is 1 if a failed job still holds it.
 
     Examples:
       millpond tasks resume hooks --order acme
     """
     lifted = _with_jobs(common, app, lambda tasks: tasks.resume(order=order))
-    failed = lifted and lifted.failed_job
-    holder, skipped = (failed, None) if lifted and lifted.is_requested else (None, failed)
+    failure_id = lifted and lifted.failure_id
     if common.as_objects:
-        states = {"was_paused": lifted is not None, "is_paused": holder is not None}
-        common.print_object({"order": order, **states, "skipped": skipped})
-    elif holder:
-        print(f"{printable(order)} still waits for the failed job {printable(holder)}; retry or resume it")
-    elif skipped:
-        print(f"{printable(order)} is resumed, and skips the failed job {printable(skipped)}")
-    else:
+        common.print_object({"order": order, "was_paused": bool(lifted), "is_paused": bool(failure_id)})
+    elif not failure_id:
         print(f"{printable(order)} {'is resumed' if lifted else 'was not paused'}")
+    if lifted and failure_id:
+        raise click.ClickException(
+            f"{order!r} still waits for the failed job {lifted.failed_job!r}; retry that job, "
+            f"or skip it with: millpond tasks skip {failure_id!r}"
+        )
+
+
+@command.command("skip")
+@_job
+@common
+def skip(common: CommonOptions, job: tuple[str | None, str]) -> None:
+    """Skip a failed job that holds its order value. ID is the failure ID that `status` and `show` print.
+
+    The exit status is 1 if the job was already skipped or retried. Nothing changes then.
+
+    Examples:
+      millpond tasks skip hooks entry-2:18c5e0a3f2b7d4109a4c1e7f03b2d865:0
+    """
+    app, failure_id = job
+    name = failure_id.rsplit(":", 2)[0]
+    if not _with_jobs(common, app, lambda tasks: tasks.skip(failure_id), name):
+        raise click.ClickException(f"nothing was skipped, since job {name!r} was already skipped or retried")
+    _print_state(common, name, "skipped")
 
 
 @command.command("signal")

@@ -454,7 +454,7 @@ class Jobs:
     # --- retrying and signalling ------------------------------------------------------------------------
 
     async def retry(self, job: str, lane: str | None = None, *, step: str | None = None) -> View:
-        """Run a failed, cancelled or expired job again, or end a job's retry delay. With a `step`, the
+        """Run a failed, cancelled or expired job again, or end a retry delay or a snooze. With a `step`, the
         outcomes of that step and of all later ones are dropped first. Raises InvalidRequest.
         """
         view = await self.inspect(job, lane)
@@ -462,18 +462,33 @@ class Jobs:
         drop = None
         if step is not None:
             drop = await self._drop_of(view, step)
-        if not view.status.is_final:
-            if view.status.is_undoing or view.status.is_cancel_requested:
-                raise InvalidRequest(
-                    reason=f"job {job} is still being cancelled; wait for its end, or skip its clean-up with"
-                    " cancel(force=True) (--force), and then retry it"
-                )
-            if view.state != "retrying":
-                return view
+        if not view.status.is_final and (view.status.is_undoing or view.status.is_cancel_requested):
+            raise InvalidRequest(
+                reason=f"job {job} is still being cancelled; wait for its end, or skip its clean-up with"
+                " cancel(force=True) (--force), and then retry it"
+            )
+        if view.status.is_final or view.status.is_snoozing:
+            if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
+                raise UnknownJob(id=job)
+        elif view.is_delayed_in_queue:
             await self.port.retry_now(view.status.call.lane, view.status.call.message_key)
-        elif isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
-            raise UnknownJob(id=job)
+        else:
+            return view
         return await self.inspect(job, view.status.call.lane)
+
+    async def retry_or_explain(self, job: str, *, step: str | None = None) -> tuple[State, str]:
+        """As `retry`, for an operator. Returns the job's state, and why it cannot start yet, if so. Raises
+        InvalidRequest for a job that is waiting for something that a retry does not end.
+        """
+        view = await self.inspect(job)
+        status = view.status
+        ticket = None if status.is_final or status.owned is None else status.owned.ticket
+        is_paused = ticket is not None and ticket.is_paused and view.state != "running"
+        if is_paused or (view.state == "scheduled" and not (view.is_delayed_in_queue or status.is_snoozing)):
+            why = (await describing.in_full(self.port, view, self.inspect)).why
+            raise InvalidRequest(reason=f"job {job} was not retried, since that cannot end its wait. {why}")
+        info = await describing.in_full(self.port, await self.retry(job, step=step), self.inspect)
+        return info.state, info.why if info.waits_for in ("order", "resume") else ""
 
     async def _drop_of(self, view: View, step: str) -> Drop:
         """Return what the owner needs to drop a step and all later ones. Raises InvalidRequest."""

@@ -1,10 +1,12 @@
-"""Pauses, resumes and lists order values (rule J28). `App` and `TaskAdmin` are the callers."""
+"""Pauses, resumes and lists order values, and skips failed jobs (rule J28), for `App` and `TaskAdmin`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, field
+from typing import Final
 
-from millpond._jobs.call import LABEL_CHARACTERS_MAX, digest_of_order, lent_fifo
+from millpond._jobs.call import LABEL_CHARACTERS_MAX, digest_of_order, is_id, lent_fifo
 from millpond._jobs.owner.commands import ListPaused, PausedFifos, SetPaused, Skip
 from millpond._jobs.owner.ordering import Fifo, decode_fifo
 from millpond._jobs.owner.records import owned_of
@@ -13,6 +15,9 @@ from millpond.tasks._rules.port import Port
 from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.jobs import FIFO
+
+_FAILURE_ID: Final = re.compile(r"(.+):([^:]+):([0-9]{1,9})")
+"""Matches `Status.failure_id`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,6 +28,8 @@ class PausedOrder(AsDict):
     """The value, up to its first 1,000 characters."""
     failed_job: str | None
     """The ID of the job whose failure has paused the value, if any."""
+    failure_id: str | None = field(default=None, compare=False)
+    """The ID of that failure, to pass to `App.skip`."""
     is_requested: bool
     """Whether `pause` was called for the value. A retry of the failed job does not lift such a pause."""
 
@@ -45,24 +52,38 @@ async def pause_order(port: Port, order: str) -> None:
 
 
 async def resume_order(port: Port, order: str) -> PausedOrder | None:
-    """Lift a value's requested pause, or else skip the failed job that holds it. Returns the state before."""
+    """Lift a value's requested pause. Returns the state before."""
     fifo = await read_fifo(port, name := _fifo_name(order))
     is_requested = fifo is not None and fifo.paused_label is not None
-    skips: list[Skip] = []
+    await ask(port, SetPaused(name, None))  # even if it is not paused, so that permissions are checked
     seen = {""}  # the reads are no snapshot, and could lead in a circle
     # A failed child may run within its ancestor's turn.
     while fifo is not None and fifo.job not in seen:
         seen.add(fifo.job)
-        status = await read_status(port, fifo.job)  # the FIFO may not show a failure yet
-        if status is not None and status.keeps_place:
-            skips.append(Skip(fifo.job, fifo.first, owned_of(status).retries))
+        if failure_id := await _failure_of(port, fifo.job):  # the FIFO may not show a failure yet
+            return PausedOrder(
+                order=order, failed_job=fifo.job, failure_id=failure_id, is_requested=is_requested
+            )
         fifo = await read_fifo(port, lent_fifo(name, fifo.job))
-    for skip in () if is_requested else reversed(skips):
-        await ask(port, skip)
-    await ask(port, SetPaused(name, None))  # even if it is not paused, so that permissions are checked
-    if not (is_requested or skips):
-        return None
-    return PausedOrder(order=order, failed_job=skips[0].job if skips else None, is_requested=is_requested)
+    return PausedOrder(order=order, failed_job=None, is_requested=True) if is_requested else None
+
+
+async def _failure_of(port: Port, job: str) -> str | None:
+    status = await read_status(port, job)
+    return None if status is None else status.failure_id
+
+
+async def skip_failure(port: Port, failure_id: str) -> bool:
+    """Let a job give up the place that it has kept through this failure. Returns whether it still had it."""
+    parts = _FAILURE_ID.fullmatch(failure_id) if isinstance(failure_id, str) else None
+    if parts is None or not is_id(parts[1]):
+        reason = f"{failure_id!r} is not the ID of a failure; `millpond tasks status` lists them"
+        raise InvalidConfig(key="failure_id", reason=reason)
+    skip = Skip(parts[1], parts[2], int(parts[3]))
+    was_current = await _failure_of(port, skip.job) == failure_id
+    await ask(port, skip)
+    status = await read_status(port, skip.job)  # a retry may have come in between
+    return was_current and (status is None or owned_of(status).retries == skip.retries)
 
 
 async def paused_orders(port: Port, limit: int) -> list[PausedOrder]:
@@ -83,6 +104,7 @@ async def paused_orders(port: Port, limit: int) -> list[PausedOrder]:
                     found[name] = PausedOrder(
                         order=fifo.label,
                         failed_job=None if fifo.failed_label is None else fifo.job,
+                        failure_id=None if fifo.failed_label is None else await _failure_of(port, fifo.job),
                         is_requested=fifo.paused_label is not None,
                     )
     return sorted(found.values(), key=lambda paused: paused.order)[:limit]

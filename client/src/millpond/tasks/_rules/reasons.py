@@ -35,7 +35,7 @@ def order_reason(call: TaskCall, fifo: Fifo | None) -> Reason:
     first = call.id if fifo is None else fifo.job
     if fifo is not None and fifo.failed_label is not None and first != call.id:
         why = f"Its order value {fifo.label!r} is paused, because job {first} has failed."
-        return Reason("order", f"{why} Retry that job, or skip it by resuming the value.")
+        return Reason("order", f"{why} Retry that job, or skip it.")
     if fifo is not None and fifo.paused_label is not None:
         return Reason("order", f"Its order value {fifo.label!r} is paused until it is resumed.")
     if first == call.id:

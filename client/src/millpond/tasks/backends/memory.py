@@ -290,7 +290,7 @@ class MemoryPort:
 
     async def retry_now(self, lane: str, key: str) -> None:
         message = self.messages.get((lane, key))
-        if message is not None and message.place == "waiting" and message.failures:
+        if message is not None and message.found.is_put_off:
             self.move(message, "ready")
 
     async def purge(self, lane: str) -> int:
