@@ -222,6 +222,7 @@ PAGES: Final = (
                     "peek",
                     "find_message",
                     "cancel_message",
+                    "skip_message",
                     "redrive",
                     "purge",
                 ),

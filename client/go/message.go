@@ -27,7 +27,7 @@ type Message struct {
 	// Attempt counts from 1. IsLast says that a failure makes the message a dead letter.
 	Attempt int
 	IsLast  bool
-	// IsRedriven says that it was a dead letter. It has its original place, and the headers of the letter.
+	// IsRedriven says that it was a dead letter. It has its original place.
 	IsRedriven bool
 }
 
@@ -146,6 +146,7 @@ func (j *job) init(p *workPartition, leased *pb.LeasedMessages, r *Record) {
 	j.partition, j.size, j.isSuspect = p, r.size(), leased.Deaths >= suspectDeaths
 	j.isOrdered = leased.Order != pb.Order_ORDER_NONE
 	j.Topic, j.Partition, j.IsLast = p.topic, int(p.id.number), leased.GetLast()
+	j.IsRedriven = leased.Redriven
 	if p.isRedriven {
 		j.revive()
 	}

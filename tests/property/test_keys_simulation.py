@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from millpond.admin.queue_contents._redrive import QueueRedrive
-from millpond_broker.core.queues import administration, selection
+from millpond_broker.core.queues import administration, available_records, selection
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import PendingChanges
@@ -52,6 +52,11 @@ BUGS = {
     "a redrive takes no turn": ("overlap", [(QueueRedrive, "_ttl_if_ordered", _unordered)]),
     "a redrive leaves no mark": ("redriven-twice", [(PendingChanges, "mark_redriven", lambda *_: None)]),
     "a final failure is skipped": ("failure-passed", [(Outcomes, "fail", _skipping(Outcomes.fail))]),
+    "a letter borrows no key": ("overlap", [(available_records, "held_keys", lambda paused, _: paused)]),
+    "a replay runs what was cancelled": (
+        "cancelled-delivered",
+        [(PendingChanges, "exclude_from_replays", lambda *_: None)],
+    ),
     "a replay finds nothing": ("replay-missed", [(selection, "_may_run_again", lambda *_: False)]),
 }
 

@@ -400,6 +400,18 @@ async def blocked_keys(client):
     return {it.key.decode() for it in await client.admin.blocked_keys(*QUEUE)}
 
 
+@row("skip_message", DELAYED)
+async def skip_message(client):
+    async def reject(message):
+        message.reject("a bug")
+
+    await client.admin.purge(*QUEUE)
+    await client.admin.alter_queue(*QUEUE, order="key", on_dead="pause")
+    await work(client, reject, DELAY_SECONDS + 2)
+    blocked = await client.admin.blocked_keys(*QUEUE)
+    return {it.key.decode() for it in blocked if await client.admin.skip_message(*QUEUE, id=it.id)}
+
+
 @row("alter_queue", READY)
 async def queue_ttl(client):
     """A delayed message's time to live starts when it is due."""

@@ -51,7 +51,7 @@ def test_an_order_by_key_leaves_priorities_to_messages_without_a_key():
 
 
 @pytest.mark.parametrize("was_used", [False, True])
-def test_a_priority_is_rejected_while_a_worker_asks_for_an_order(was_used):
+def test_a_workers_order_is_stored_and_outlasts_the_worker(was_used):
     async def story(_world, client):
         await client.admin.create_topic("jobs", partitions=3)
         async with client.producer() as producer:
@@ -62,11 +62,33 @@ def test_a_priority_is_rejected_while_a_worker_asks_for_an_order(was_used):
                 assert await worker.poll(timeout=3) == []
                 with pytest.raises(InvalidRequest):
                     await producer.send("jobs", b"", key=b"acme", priority="high")
+                await client.admin.alter_queue("jobs", "g", order=None)
                 assert await worker.poll(timeout=3) == []
-            await asyncio.sleep(1)
+            await asyncio.sleep(120)
+            assert [it.settings.order for it in await client.admin.list_queues("jobs")] == ["key"]
+            with pytest.raises(InvalidRequest):
+                await producer.send("jobs", b"", key=b"acme", priority="high")
+            await client.admin.alter_queue("jobs", "g", order=None)
             await producer.send("jobs", b"", key=b"acme", priority="high")
 
     play(story)
+
+
+@pytest.mark.parametrize(
+    ("settings", "order"),
+    [({}, "strict"), ({"order": "key"}, "strict"), ({"order": "key", "depth_per_key": 9}, "key")],
+)
+def test_a_strict_worker_stores_its_order_unless_another_setting_needs_keys(settings, order):
+    async def story(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        await client.admin.alter_queue("jobs", "g", **settings)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"", b""], keys=[b"a", b"b"])
+        for asked in ("strict", "key"):
+            await finish(client, 1, order=asked)
+        assert [it.settings.order for it in await client.admin.list_queues("jobs")] == [order]
+
+    play(story, brokers=1, voters=1)
 
 
 def test_a_queue_gets_an_order_only_once_its_priorities_are_empty():

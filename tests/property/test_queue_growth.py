@@ -12,7 +12,7 @@ from tests.sim.cluster.sdk import SdkProcess
 @pytest.mark.parametrize(
     ("options", "dies", "grows"), [({"order": "key"}, False, False), ({}, False, True), ({}, True, True)]
 )
-def test_a_new_leader_first_hears_whether_its_workers_keep_an_order(options, dies, grows):
+def test_a_new_leader_knows_the_order_of_workers_that_have_not_returned(options, dies, grows):
     held = asyncio.Queue()
 
     async def work(client):

@@ -10,12 +10,12 @@ from unittest.mock import patch
 import pytest
 
 from millpond._transport.admin import work as calls
-from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
+from millpond.errors import BrokerNotReady, InvalidConfig, InvalidRequest, OperationTimeout, QueueFull
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.queues import key_search
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.queues import selections
-from tests.sim.cluster.script import play
+from tests.sim.cluster.script import play, within
 
 HOUR = 3600
 
@@ -40,6 +40,10 @@ async def fill(client, counts, partitions=1):
         for key, count in counts.items():
             await producer.send_many("jobs", [b"%d" % n for n in range(count)], keys=[key] * count)
             await asyncio.sleep(1)
+
+
+async def reject(message):
+    message.reject("a bug")
 
 
 async def fail(message):
@@ -251,7 +255,7 @@ def test_a_paused_key_gets_nothing_through_a_failover_and_then_all_in_order():
 
 
 @pytest.mark.parametrize("order", ["key", "strict"])
-@pytest.mark.parametrize(("action", "booked"), [("retry_now", [0, 1, 2]), ("resume_queue", [0, 2])])
+@pytest.mark.parametrize(("action", "booked"), [("retry_now", [0, 1, 2]), ("skip_message", [0, 2])])
 def test_a_final_failure_can_pause_its_key(order, action, booked):
     log, broken = Log(), {b"1"}
 
@@ -277,12 +281,34 @@ def test_a_final_failure_can_pause_its_key(order, action, booked):
             broken.clear()
             if order == "key":
                 await admin.pause_queue("jobs", "g", keys=[b"a"])
-                assert await admin.resume_queue("jobs", "g", keys=[b"a"]) == 0
-            assert await getattr(admin, action)("jobs", "g", keys=[b"a"]) == 1
+            for _ in range(2):
+                await admin.resume_queue("jobs", "g", keys=[b"a"])
+            assert await getattr(admin, action)("jobs", "g", id=blocked.id) == 1
         assert (await admin.describe_queue("jobs", "g")).dead == 3 - len(booked)
 
     play(scenario, brokers=1, voters=1)
     assert log.of(b"a") == booked
+
+
+def test_a_repeated_skip_spares_the_next_failure():
+    async def scenario(_world, client):
+        admin = client.admin
+        await fill(client, {b"a": 3})
+        await admin.alter_queue("jobs", "g", on_dead="pause")
+        async with working(client, reject):
+            skipped = []
+            for _ in range(2):
+                skipped.append(await admin.skip_message("jobs", "g", id="jobs-0-0"))
+                await asyncio.sleep(2)
+            assert (skipped, [it.id for it in await admin.blocked_keys("jobs", "g")]) == (
+                [True, False],
+                ["jobs-0-1"],
+            )
+            for missing in ("", None):
+                with pytest.raises(InvalidConfig):
+                    await admin.skip_message("jobs", "g", id=missing)
+
+    play(scenario, brokers=1, voters=1)
 
 
 @pytest.mark.parametrize("wait", ["delay", "limit"])
@@ -343,34 +369,90 @@ def test_a_key_is_replayed_in_order_between_two_times():
     assert log == [(b"a", value) for value in range(0, 10, 2)]
 
 
-@pytest.mark.parametrize("deleted_by", ["", "trim", "retention"])
-def test_a_redriven_message_takes_its_turn_or_needs_consent(deleted_by):
-    log, is_trimmed = Log(seconds=0.5), bool(deleted_by)
+@pytest.mark.parametrize(
+    ("lost_by", "order", "key"),
+    [
+        *((lost_by, "key", b"a") for lost_by in ("", "trim", "retention", "ttl")),
+        ("trim", "key", None),
+        ("trim", "strict", None),
+    ],
+)
+def test_a_redriven_message_takes_its_turn_even_without_its_original(lost_by, order, key):
+    events = []
 
-    async def reject(message):
-        message.reject("a bug")
+    async def handle(message):
+        events.append((int(message.value), message.is_redriven))
+        await asyncio.sleep(3)
+        events.append(None)
 
     async def scenario(_world, client):
         admin = client.admin
-        await fill(client, {b"a": 5})
-        await work(client, reject)
-        if deleted_by == "trim":
-            await admin.trim_topic("jobs", before=2, partition=0)
-        elif deleted_by:
-            await admin.alter_topic("jobs", config={"retention_ms": "60000", "segment_ms": "60000"})
-            await asyncio.sleep(600)
-        if is_trimmed:
-            with pytest.raises(InvalidRequest):
-                await admin.redrive("jobs", "g")
-            assert (await admin.describe_queue("jobs", "g")).dead == 5
-        await send(client, [b"a"] * 15)
-        async with working(client, log.handle):
-            assert await admin.redrive("jobs", "g", keys=[b"a"], reorder_keys=is_trimmed) == 5
+        await fill(client, {})
+        await admin.alter_queue("jobs", "g", order=order)
+        async with client.producer() as producer:
+            for number in range(5):
+                await producer.send("jobs", b"%d" % number, key=key, ttl=60 if lost_by == "ttl" else None)
+            await work(client, reject)
+            if lost_by == "trim":
+                await admin.trim_topic("jobs", before=2, partition=0)
+            elif lost_by == "retention":
+                await admin.alter_topic("jobs", config={"retention_ms": "60000", "segment_ms": "60000"})
+            await asyncio.sleep(600 if lost_by == "retention" else 60)
+            await producer.send_many("jobs", [b"5", b"6"], keys=[key] * 2)
+            async with client.worker("jobs", group="g", concurrency=4) as worker:
+                running = asyncio.create_task(worker.run(handle))
+                await within(10, lambda: events)
+                assert await admin.redrive("jobs", "g") == 5
+                await producer.send("jobs", b"7", key=key)
+                await within(60, lambda: len(events) == 16)
+            await running
         assert (await admin.redrive("jobs", "g"), (await admin.describe_queue("jobs", "g")).dead) == (0, 0)
 
     play(scenario, brokers=1, voters=1)
-    assert len(log) == 20
-    assert is_trimmed or not log.overlaps
+    assert events[1::2] == [None] * 8, "one at a time"
+    assert events[::2] == [(number, number < 5) for number in (5, 0, 1, 2, 3, 4, 6, 7)]
+
+
+@pytest.mark.parametrize("topic", ["jobs", "jobs.dlq"])
+def test_a_failing_dead_letter_holds_only_its_key_through_a_failover(topic):
+    log, is_broken = Log(), [True]
+
+    async def handle(message):
+        await (fail if message.is_redriven and is_broken else log.handle)(message)
+
+    async def scenario(world, client):
+        admin = client.admin
+        await fill(client, {b"a": 1})
+        await work(client, reject)
+        await admin.trim_topic("jobs", before="end")
+        assert await admin.redrive("jobs", "g") == 1
+        await send(client, [b"b", b"a"])
+        async with working(client, handle):
+            world.hosts[(await admin.describe_topic(topic)).partitions[0].leader].kill()
+            await asyncio.sleep(40)
+            assert (log, await admin.paused_keys("jobs", "g")) == ([(b"b", 0)], [])
+            is_broken.clear()
+            assert await admin.retry_now("jobs", "g", keys=[b"a"]) == 1
+
+    play(scenario)
+    assert log.of(b"a") == [0, 1]
+
+
+def test_a_redrive_that_gives_up_on_a_running_handler_frees_the_key():
+    async def scenario(_world, client):
+        await fill(client, {b"a": 1})
+        await work(client, reject)
+        await client.admin.trim_topic("jobs", before="end")
+        await send(client, [b"a", b"a"])
+        async with client.worker("jobs", group="g") as worker, asyncio.timeout(60):
+            running = await anext(worker)
+            with pytest.raises((BrokerNotReady, OperationTimeout)):
+                await client.admin.redrive("jobs", "g", timeout=5)
+            await running.ack()
+            assert (await anext(worker)).offset == 2
+        assert (await client.admin.describe_queue("jobs", "g")).dead == 1
+
+    play(scenario, brokers=1, voters=1)
 
 
 @pytest.mark.parametrize(("failures", "fails_over"), [(1, False), (1, True), (2, False), (2, True)])
@@ -432,13 +514,10 @@ def test_a_queue_forgets_the_redrives_of_deleted_messages(monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["redrive", "replay", "replay of keys"])
-def test_a_key_that_has_moved_runs_again_only_with_consent(how):
+def test_a_key_that_has_moved_is_replayed_only_with_consent(how):
     keys = [b"k%d" % number for number in range(8)]
     stayed = [key for key in keys if partition_for(key, 2) == 0]
     log = Log()
-
-    async def reject(message):
-        message.reject("a bug")
 
     async def scenario(_world, client):
         admin = client.admin
@@ -447,10 +526,11 @@ def test_a_key_that_has_moved_runs_again_only_with_consent(how):
         await admin.alter_topic("jobs", partitions=2, reorder_keys=True)
         rerun = admin.redrive if how == "redrive" else partial(admin.replay, since=0)
         which = {"keys": keys} if how == "replay of keys" else {}
-        with pytest.raises(InvalidRequest):
-            await rerun("jobs", "g", **which)
+        if how != "redrive":
+            with pytest.raises(InvalidRequest):
+                await rerun("jobs", "g", **which)
         assert await rerun("jobs", "g", keys=stayed) == len(stayed)
-        assert await rerun("jobs", "g", reorder_keys=True, **which) == len(keys) - len(stayed) > 0
+        assert await rerun("jobs", "g", reorder_keys=how != "redrive", **which) == len(keys) - len(stayed) > 0
         await work(client, log.handle)
 
     play(scenario, brokers=1, voters=1)

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 
+from millpond import receipts
 from millpond._transport.admin import work
 from millpond._transport.connection.retry import Retry
 from millpond.errors import BrokerNotReady, InvalidRequest, NotLeader, OperationTimeout
@@ -176,4 +177,42 @@ def test_a_replay_is_resent_only_if_it_reached_no_leader(monkeypatch, error):
         assert await drain(client) == [b"0"]
 
     monkeypatch.setattr(Retry, "call", call)
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("keys", [None, [b"wages", b"mistake", b"running"]])
+def test_a_replay_leaves_out_cancelled_messages_even_after_a_failover(keys):
+    async def scenario(world, client):
+        admin = client.admin
+        await admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            for name in (b"running", b"wages", b"mistake"):
+                await producer.send("jobs", name, key=name)
+        (running,) = await client.receipts.receive("jobs", "g", 1)
+        for name in (b"mistake", b"running"):
+            await admin.cancel_message("jobs", "g", key=name, wait=0)
+        await client.receipts.settle([receipts.Outcome(running.receipt, "release")])
+        assert await drain(client) == [b"wages"]
+        world.hosts[(await admin.describe_topic("jobs")).partitions[0].leader].kill()
+        await asyncio.sleep(30)
+        for dry_run in (True, False):
+            assert await admin.replay("jobs", "g", since=LONG_AGO_MS, keys=keys, dry_run=dry_run) == 1
+        assert await drain(client) == [b"wages"]
+
+    play(scenario, seed=1)
+
+
+def test_a_dead_message_is_traced_past_older_dead_letters_of_several_priorities():
+    async def scenario(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            for _ in range(2):
+                await asyncio.sleep(120)
+                for priority in ("normal", "high"):
+                    await producer.send("jobs", b"", priority=priority)
+                await drain(client, lambda message: message.reject("no address"))
+        for topic in ("jobs", "jobs.high"):
+            (queue,) = (await client.admin.trace(topic, 0, 1)).queues
+            assert (queue.state, queue.dead_letter) == ("dead", f"{topic}.dlq-0-1")
+
     play(scenario, brokers=1, voters=1)

@@ -135,8 +135,10 @@ async def name_leftovers(client, queue):
     assert (f"trim {RATED}.high " in left) == (queue[0] == MAIN), "a topic's own priorities are trimmed"
 
 
-@row("redrive retry_now replay")
+@row("redrive retry_now replay skip_message")
 async def run_again(client, queue):
+    for waiting in await client.admin.peek(*queue, state="waiting"):
+        assert not await client.admin.skip_message(*queue, id=waiting.id), "it awaits no operator"
     assert await client.admin.redrive(*queue, keys=[b"high dead"]) == 1
     assert await client.admin.redrive(*queue) == 1
     assert await client.admin.retry_now(*queue) == 2

@@ -169,5 +169,8 @@ def test_blocked_and_paused_keys_are_described_and_listed(cli: Cli) -> None:
     assert {"operator", "delay"} <= set(cli.text("queue", "describe", topic).split())
     assert "resume" in cli.text("queue", "describe", topic, "--key", "acme").split()
     cli.run("queue", "resume", topic, "--key", "acme", "--key", "dead")
+    assert listed() == {"dead": "operator", "slow": "delay", "beta": "resume"}
+    (failed,) = (it["id"] for it in cli.json("queue", "keys", topic) if it["key"] == "dead")
+    assert [cli.json("queue", "skip", topic, "--id", failed)[0]["skipped"] for _ in range(2)] == [1, 0]
     assert listed() == {"slow": "delay", "beta": "resume"}
     assert cli.json("queue", "redrive", topic, "--reorder-keys")[0]["redriven"] == 1

@@ -73,6 +73,18 @@ def test_one_key_is_counted_listed_retried_and_purged(gateway, queue):
     assert values(queue.receive(10)) == [1]
 
 
+def test_only_a_skip_that_names_a_failed_message_skips_it(gateway, queue):
+    gateway.ok("PATCH", queue.path, {"on_dead": "pause"})
+    queue.send("aa")
+    queue.settle(queue.receive(1), "reject")
+    gateway.ok("POST", f"{queue.path}/resume?key=a")
+    (failed,) = queue.describe("?key=a")["blocked"]
+    assert gateway.ok("POST", f"{queue.path}/skip?id={failed['id']}") == {"count": 1}
+    queue.settle(queue.receive(1), "reject")
+    assert gateway.ok("POST", f"{queue.path}/skip?id={failed['id']}") == {"count": 0}
+    assert [it["waits_for"] for it in queue.describe("?key=a")["blocked"]] == ["operator"]
+
+
 def test_a_bulk_retry_starts_with_the_oldest_dead_letters_of_its_key(gateway, queue):
     queue.send("baaa")
     for _ in range(4):

@@ -157,6 +157,8 @@ def call(world, operation):
         query = "group=mailer&since=1500000000000" if path.endswith("replay") else "group=mailer"
     if path.endswith("skips") and operation.method == "DELETE":
         query = "topic=orders&partition=0&offset=1"
+    if path.endswith("orders/skip"):
+        query = "group=mailer&id=orders-0-0"
     if path.endswith("retry-now"):
         query = "group=failing"
     bodies = BODIES | {

@@ -196,6 +196,8 @@ class AdminCaller(Program):
         await client.admin.alter_queue(*queue, order="key", on_dead="pause", depth_per_key=1_000_000)
         await client.admin.pause_queue(*queue, keys=[b"acme"])
         _check("the paused keys", await client.admin.paused_keys(*queue), [b"acme"])
+        unfailed = f"{TOPIC}-0-{ack.offset}"
+        _check("a skip without a failure", await client.admin.skip_message(*queue, id=unfailed), False)
 
     async def _check_reruns(self, client: Client, name: str) -> None:
         """Rules Q24 and Q10: no delay outlasts a retry, and a replay reopens a purged message."""

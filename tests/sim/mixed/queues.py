@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from millpond._core.queue_topics import dead_letter
 from millpond.client import Client
-from millpond.wire.companions import DEAD_LETTERS, companion
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.companions import DEAD, DEAD_LETTERS, companion
+from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.backlogs import judge_order
@@ -92,17 +92,19 @@ class FailingWorker(QueueWorker):
             self.options.pop("order", None)
 
     async def _handle(self, message: Message[Any, Any]) -> None:
-        if message.is_redriven and message.value is None:
+        # In an ordered queue, a redriven message comes from its own topic if it can.
+        is_letter = message.is_redriven and f"{DEAD}group" in message.headers
+        if is_letter and message.value is None:
             return  # the message was removed while its letter was being produced
         try:
-            entry = self.model.entry(self.name, None, message) if message.is_redriven else self.given(message)
+            entry = self.model.entry(self.name, None, message) if is_letter else self.given(message)
             self._pauses.begin(entry)
-            if "order" in self.options and not message.is_redriven:
+            if "order" in self.options and not is_letter:
                 judge_order(self.subscription, entry, self._refused)
         except Anomaly as found:  # the worker would take it for a failure of the message
             self.world.client_failed(self.owner, found)
             return
-        if message.is_redriven:
+        if is_letter:
             entry.log.topic.main.features.add("letters")
             self.world.count("letters redriven")
             refuses = self.chance("refuses again", 0.2)
@@ -110,7 +112,7 @@ class FailingWorker(QueueWorker):
             refuses = "letters" in self.context.features and message.offset % REFUSES_EVERY == 0
         if refuses and self.context.phase is Phase.BUSY:
             self._refused.add(entry)
-            if "order" in self.options and not message.is_redriven:
+            if "order" in self.options and not is_letter:
                 self.model.refusals_in_order[self.subscription.name, entry.write] += 1
             message.reject("not now")
         elif self.context.phase is Phase.BUSY and message.attempt == 1 and self.chance("stumbles", 0.2):
@@ -145,12 +147,7 @@ class Operator(Program):
             if self.chance("retries now", 0.5):
                 await client.admin.retry_now(topic.name, subscription.name)
             if "letters" in features:
-                try:
-                    await client.admin.redrive(topic.name, subscription.name)
-                except InvalidRequest:  # retention has deleted a message, which so cannot take its turn
-                    if not any(log.start for each in self.model.with_priorities(topic) for log in each.logs):
-                        raise
-                    await client.admin.redrive(topic.name, subscription.name, reorder_keys=True)
+                await client.admin.redrive(topic.name, subscription.name)
 
 
 async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:

@@ -87,6 +87,9 @@ class WorkerSubscription(Protocol):
     def ready(self) -> int:
         """Notify the worker that there may be messages, and return how many it can take now."""
 
+    async def store_order(self) -> None:
+        """Store the worker's order, if the queue lacks it."""
+
     def settled(self, answer: Answer) -> None:
         """Notify the worker that an outcome, or another change that it requested, is stored."""
 
@@ -182,6 +185,8 @@ class Dispatcher:
 
         self._subscriptions: dict[str, WorkerSubscription] = {}
         """By worker id, in round-robin order."""
+        self.order_wanted: Final = asyncio.Event()
+        """Set by a subscription that waits until its order is stored (rule Q7)."""
         self._wake = asyncio.Event()
         self._watcher: Final = _LogWatcher(self._on_log_change)
         self._offer_timer: asyncio.TimerHandle | None = None
@@ -265,6 +270,17 @@ class Dispatcher:
                 )
                 self._end_subscriptions([subscription], error)
 
+    async def _store_orders(self) -> None:
+        """Store the workers' orders, after which `follow_settings` lets those workers continue."""
+        while await self.order_wanted.wait():
+            self.order_wanted.clear()
+            for subscription in list(self._subscriptions.values()):
+                try:
+                    await subscription.store_order()
+                except MillpondError as error:
+                    if self._subscriptions.get(subscription.worker) is subscription:
+                        self._end_subscriptions([subscription], error)
+
     def _end_subscriptions(self, subscriptions: Sequence[WorkerSubscription], error: MillpondError) -> None:
         for subscription in subscriptions:
             subscription.end(error)
@@ -314,6 +330,8 @@ class Dispatcher:
             self._wake.set()
         elif table is not None and settings is not table.settings:
             table.follow(settings)
+            for subscription in self._subscriptions.values():  # the queue may have got or lost its order
+                subscription.ready()
             self._has_room_at = 0.0
             self._wake.set()  # outside of a primary cluster, each image comes here, also that of a new role
 
@@ -555,6 +573,7 @@ class Dispatcher:
                 tasks.create_task(self._step_writer.run(table), name="store"),
                 tasks.create_task(self._letter_writer.run(table.letters), name="dead letters"),
                 tasks.create_task(self.ancestor_wait.run(self.wake), name="ancestors"),
+                tasks.create_task(self._store_orders(), name="orders"),
             ]
             idle_since = self._clock.monotonic()
             while self._is_leading and self.partition.log is not None:

@@ -91,6 +91,8 @@ class Dispatchers:
         """The large batches that were unpacked for leases lately, for all groups."""
         self.counters: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
         """The counters by group, topic id and partition. They outlast their dispatchers."""
+        self.changed: Final = asyncio.Event()
+        """Set when a dispatcher starts, or the metadata changes."""
         self._filter_turns = FilterTurns()
         self._awaiting_calls = AwaitingCalls(clock)
         self._running: dict[Key, Dispatcher] = {}
@@ -124,6 +126,7 @@ class Dispatchers:
             if self._tasks is None:  # peers' requests can precede or outlast `run`
                 raise BrokerNotReady(reason="it is starting or stopping")
             self._running[dispatcher.key] = dispatcher
+            self.changed.set()
             self.counters.setdefault((group, topic_id, number), dispatcher.counters)
             name = f"deliver {dispatcher.partition.name} to {group}"
             self._tasks.create_task(self._run(dispatcher), name=name)
@@ -179,6 +182,7 @@ class Dispatchers:
         """Have every dispatcher apply its queue's settings. To be called with each new image."""
         for dispatcher in self._running.values():
             dispatcher.follow_settings()
+        self.changed.set()
 
     def with_workers(self) -> list[tuple[str, bytes]]:
         """Return the groups that have workers on this broker, with their topic ids."""

@@ -2,7 +2,7 @@
 85 and Q7).
 
 New partitions get later messages of the same keys, which could overtake the earlier ones. Only the leader of
-a partition knows its end, and whether a worker asks for an order, so each leader is asked.
+a partition knows its end, so each leader is asked.
 
 The broker that gets the request to grow a topic calls `Growth.check`, and the controller's `Growth.run` finds
 the cuts. `service.py` passes on the questions of other brokers.
@@ -32,13 +32,15 @@ from millpond_broker.core.metadata.key_writers import has_kafka_writers, may_hav
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topics import check_may_grow
-from millpond_broker.core.queues.administration import describe
+from millpond_broker.core.queues.administration import describe, possibly_held
+from millpond_broker.core.queues.settings import settings_of
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.ancestor_wait import AncestorWait, BeforeCut
 from millpond_broker.queues.dispatchers import Dispatchers
+from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.replication.cuts import committed_end
 from millpond_broker.replication.keyed_records import KeySearch
 from millpond_broker.replication.lag import hidden_offset_counter
@@ -67,6 +69,7 @@ class _Count(NamedTuple):
 class _Counted(NamedTuple):
     unsettled: int
     is_in_order: bool
+    """Only brokers of the previous release read this."""
 
 
 class _Search(NamedTuple):
@@ -101,6 +104,20 @@ class _CheckCut(NamedTuple):
     partition: int
 
 
+class _FindHeld(NamedTuple):
+    """Asks a partition's leader for `_Held` about some keys, once it has this version of the metadata."""
+
+    version: int
+    group: str
+    keys: tuple[int, ...]
+    topic_id: str
+    partition: int
+
+
+class _Held(NamedTuple):
+    is_held: bool
+
+
 class _FindClients(NamedTuple):
     """Asks a broker for `_Clients`."""
 
@@ -112,12 +129,12 @@ class _Clients(NamedTuple):
     """Which of the broker's clients would not keep the topic's order through a growth; empty if none."""
 
 
-_Request = _Count | _Search | _FindCut | _CheckCut | _FindClients
+_Request = _Count | _Search | _FindCut | _CheckCut | _FindClients | _FindHeld
 _Question = Callable[[str, int], _Request]
 _CODEC: Final = EventCodec(
     {"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched}
     | {"find-cut": _FindCut, "cut": _Cut, "check-cut": _CheckCut, "settled": BeforeCut}
-    | {"find-clients": _FindClients, "clients": _Clients}
+    | {"find-clients": _FindClients, "clients": _Clients, "find-held": _FindHeld, "held": _Held}
 )
 
 
@@ -233,9 +250,9 @@ class Growth:
         """Raise InvalidRequest if a queue of the topic has an order, and messages in these partitions."""
         with_queues = topic if topic.name.endswith(DEAD_LETTERS) else owner_of(self._metadata.image, topic)
         for group in with_queues.queues:
-            answers = await self._ask_all(partial(_Count, group), places)
-            count = sum(answer.unsettled for answer in answers)
-            if count and any(answer.is_in_order for answer in answers):
+            if settings_of(self._metadata.image, topic.topic_id, group).order == "none":
+                continue
+            if count := sum(it.unsettled for it in await self._ask_all(partial(_Count, group), places)):
                 raise InvalidRequest(
                     reason=f"the queue {group!r} keeps an order and has not settled {count} messages of"
                     f" {topic.name!r}, which later ones in other partitions would overtake; alter it when"
@@ -292,10 +309,12 @@ class Growth:
         """Whether a topic has keyed records. Raises BrokerNotReady."""
         return any(answer.has_keys for answer in await self._ask_all(_Search, _places_of([topic])))
 
-    async def is_in_order(self, topic: TopicImage, group: str) -> bool:
-        """Whether a queue's settings or workers ask for an order. Raises BrokerNotReady."""
-        (answer,) = await self._ask_all(partial(_Count, group), [(topic, 0)])  # workers are in all partitions
-        return bool(answer.is_in_order)
+    async def holds_keys(self, topic: TopicImage, group: str, keys: tuple[int, ...]) -> bool:
+        """Whether somebody may hold a queue's message with one of these `order_key`s. Raises
+        BrokerNotReady.
+        """
+        question = partial(_FindHeld, self._metadata.image.version, group, keys)
+        return any(answer.is_held for answer in await self._ask_all(question, _places_of([topic])))
 
     async def _ask_all(self, question: _Question, places: Sequence[tuple[TopicImage, int]]) -> list[Any]:
         """Ask the leaders of these partitions, AT_ONCE at a time. Raises the first error."""
@@ -322,11 +341,13 @@ class Growth:
             await self._others.ask(broker_id, Coordinate(FOR_LEADER, _CODEC.encode(request)))
         )
 
-    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | BeforeCut | _Clients:
+    async def _respond(self, request: _Request) -> _Counted | _Searched | _Cut | BeforeCut | _Clients | _Held:
         if isinstance(request, _Count):
             return await self._count(request)
         if isinstance(request, _FindClients):
             return _Clients(self._unordered_clients(bytes.fromhex(request.topic_id)))
+        if isinstance(request, _FindHeld):
+            return await self._find_held(request)
         if isinstance(request, _CheckCut):
             return await self._check_cut(request)
         try:
@@ -378,22 +399,27 @@ class Growth:
         counts = describe(table, now_ms, request.cut, count_hidden=hidden_offset_counter(partition))
         return BeforeCut(is_settled=False, is_waiting=counts.waiting > 0 and not counts.ready + counts.leased)
 
+    async def _find_held(self, request: _FindHeld) -> _Held:
+        place = bytes.fromhex(request.topic_id), request.partition
+        try:
+            async with asyncio.timeout(CUTS_SECONDS_MAX):
+                await self._metadata.wait(lambda image: image.version >= request.version)
+                async with ReceiptCall(self._dispatchers.of(request.group, *place)) as call:
+                    table = await call.wait_for_table()
+        except (MillpondError, TimeoutError) as error:
+            raise BrokerNotReady(reason=f"the queue's keys cannot be checked now: {error!r}") from None
+        keys, known_end = {*request.keys}, table.records.known_end
+        return _Held(any(at >= known_end or table.records.key_of(at) in keys for at in possibly_held(table)))
+
     async def _count(self, request: _Count) -> _Counted:
         place = bytes.fromhex(request.topic_id), request.partition
         try:
             table = await self._dispatchers.view(request.group, *place)
-            # After a change of leader, a worker that has not come back yet may ask for an order (rule Q3).
-            awaits_workers = table.awaits_earlier_workers
-            is_order_unknown = awaits_workers and not table.is_in_order
-            if is_order_unknown:
-                self._dispatchers.of(request.group, *place)  # starts a dispatcher, which ends that wait
             counts = describe(
                 table, 0, None, count_hidden=hidden_offset_counter(self._partitions.find(*place))
             )
         except (MillpondError, TimeoutError) as error:  # the metadata of either broker may be behind
             raise BrokerNotReady(reason=f"a queue of the topic cannot be counted now: {error}") from None
-        if is_order_unknown:
-            raise BrokerNotReady(reason="a queue's new leader waits for its workers, which may keep an order")
         return _Counted(counts.ready + counts.leased + counts.waiting, table.is_in_order)
 
     async def answer(self, question: Coordinate) -> Reply:

@@ -1,36 +1,35 @@
 """Rejects priorities in a topic with an ordered queue, and an order for a queue with priorities (rule Q8).
 
-An order that only workers ask for is not in the metadata, so the leaders of partitions are asked.
-`worker_stream.py` rejects such workers. `service.py` builds the guard.
+The order that a worker asks for is stored here, after the same check. `service.py` builds the guard.
 """
 
 from __future__ import annotations
 
+import asyncio
+from typing import Final
+
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.errors import BrokerNotReady, InvalidConfig, InvalidRequest
 from millpond.wire.records.header import Attributes, parse_header
 from millpond_broker.core.cluster.companions import companions_of
-from millpond_broker.core.queues.priorities import (
-    check_priority,
-    excludes_priority,
-    guarded_groups,
-    owner_of_priority,
-    priority_rejection,
-)
-from millpond_broker.core.queues.settings import settings_of
+from millpond_broker.core.queues.priorities import check_priority, excludes_priority, owner_of_priority
+from millpond_broker.core.queues.settings import lacks_order, queue_topic, settings_of
 from millpond_broker.metadata.proposer import Metadata
-from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.growth import Growth
+from millpond_broker.queues.registry import QueueRegistry
 from millpond_broker.replication.partition import Partition
+
+STORE_SECONDS: Final = 5.0
 
 
 class PriorityGuard:
     """Keeps priorities and orders apart."""
 
-    def __init__(self, metadata: Metadata, dispatchers: Dispatchers, leaders: Growth) -> None:
+    def __init__(self, metadata: Metadata, registry: QueueRegistry, leaders: Growth) -> None:
         self._metadata = metadata
-        self._dispatchers = dispatchers
+        self._registry = registry
         self._leaders = leaders
+        self._storing = asyncio.Lock()  # a worker asks in all partitions at the same time
 
     def is_priority_topic(self, topic_id: bytes) -> bool:
         """Whether the topic holds a priority of another one."""
@@ -45,25 +44,31 @@ class PriorityGuard:
         header = parse_header(batch)
         try:
             check_priority(image, owner, has_key=bool(header.attributes & Attributes.KEYS))
-            for group in guarded_groups(image, owner):
-                table = self._dispatchers.running(group, partition.topic_id, partition.name.partition)
-                if table is not None and table.is_in_order and owner.queues[group].order == "none":
-                    raise priority_rejection(owner, group)
         except InvalidRequest:
             log, _ = partition.leading()
             if log.producers.check(header, first_epoch) is None:  # otherwise it is in the log already
                 raise
 
-    async def check_companion(self, name: str, owner_name: str) -> None:
+    def check_companion(self, name: str, owner_name: str) -> None:
         """Raise InvalidRequest if this is a new priority topic, and an order excludes all its messages."""
         image = self._metadata.image
         owner = image.topics.get(image.topic_ids.get(owner_name, b""))
         if owner is None or name in image.topic_ids or name.endswith(DEAD_LETTERS):
             return
         check_priority(image, owner, has_key=False)
-        for group in guarded_groups(image, owner):
-            if owner.queues[group].order == "none" and await self._leaders.is_in_order(owner, group):
-                raise priority_rejection(owner, group)
+
+    async def store_order(self, topic_id: bytes, group: str, order: str) -> None:
+        """Store a worker's order, unless its queue has it. Raises InvalidRequest and retriable errors."""
+        try:
+            async with asyncio.timeout(STORE_SECONDS), self._storing:
+                topic = queue_topic(self._metadata.image, topic_id, group)
+                if topic is not None and lacks_order(self._metadata.image, topic_id, group, order):
+                    await self.check_order(topic.name, group, order)
+                    await self._registry.alter(topic.name, group, {"order": order}, (), may_create=False)
+        except InvalidConfig as error:
+            raise InvalidRequest(reason=f"the queue cannot take this worker's order: {error}") from None
+        except TimeoutError:
+            raise BrokerNotReady(reason="the worker's order is not stored yet") from None
 
     async def check_order(self, name: str, group: str, order: str) -> None:
         """Raise InvalidConfig if a queue is to get an order while messages wait in priorities that the order
@@ -82,6 +87,6 @@ class PriorityGuard:
             if count and excludes_priority(order, has_key=await self._leaders.has_keys(companion)):
                 reason = (
                     f"would not cover the {count} messages that the queue has in {companion.name!r};"
-                    " stop sending with a priority, and let workers finish those first"
+                    " stop sending with a priority, and let workers without an order finish those first"
                 )
                 raise InvalidConfig(key="order", reason=reason)

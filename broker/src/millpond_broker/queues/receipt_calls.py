@@ -85,6 +85,9 @@ class ReceiptCall:
         self._changed.set()
         return self.credit
 
+    async def store_order(self) -> None:
+        """Do nothing: a call asks for no order."""
+
     def settled(self, answer: Answer) -> None:
         self._answers.append(answer)
         self._changed.set()

@@ -20,6 +20,8 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.feature_levels import CANCELLED_LEVEL
+from millpond.wire.jobs import celery_group_of
 from millpond.wire.ranges import OffsetSet, Range
 from millpond.wire.selections import Selection
 from millpond_broker.coordinators.host import MachineHost
@@ -47,7 +49,12 @@ from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.machine import ReadProgress
 from millpond_broker.core.queues.selection import Action, Selected
-from millpond_broker.core.queues.settings import effective_settings_of, is_dead_letter_topic
+from millpond_broker.core.queues.settings import (
+    effective_settings_of,
+    is_dead_letter_topic,
+    is_task_queue,
+    lacks_order,
+)
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.coordinator import Groups
@@ -58,6 +65,7 @@ from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.backup import Restoring, Saving
 from millpond_broker.queues.batches import LeasePayload, next_read
+from millpond_broker.queues.borrowed_keys import BorrowedKeys
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Dispatcher
@@ -176,7 +184,8 @@ class WorkQueues:
         self.growth: Final[Growth] = Growth(
             metadata, partitions, self._dispatchers, others, broker_id, groups=groups, clock=clock
         )
-        self.priorities: Final = PriorityGuard(metadata, self._dispatchers, self.growth)
+        self.priorities: Final = PriorityGuard(metadata, self.registry, self.growth)
+        self.keys: Final = BorrowedKeys(metadata, self._dispatchers, self.growth, clock)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
 
@@ -202,6 +211,7 @@ class WorkQueues:
             tasks.create_task(self._coordinators.run(), name="coordinators of queues")
             tasks.create_task(self._dispatchers.run(), name="deliveries")
             tasks.create_task(self.growth.run(), name="growths of topics")
+            tasks.create_task(self.keys.run(), name="keys of dead letters")
             tasks.create_task(self._rates.run(), name="shares of rates")
             tasks.create_task(self._joined.run(), name="messages of transactions")
             tasks.create_task(self.backlogs.run(), name="backlogs of queues")
@@ -311,7 +321,14 @@ class WorkQueues:
     async def cancel(self, queue: Queue, offset: int, wait_s: float, leader_epoch: int | None) -> Cancelled:
         """Cancel a message, and wait up to `wait_s` for its holder to stop. Durable when this returns."""
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return await self._single.cancel(queue.group, partition, offset, wait_s, leader_epoch)
+        topic = partition.name.topic
+        has_jobs = (
+            is_task_queue(topic, queue.group) or celery_group_of(topic) == queue.group
+        )  # never replayed
+        is_marked = self._metadata.image.feature_level >= CANCELLED_LEVEL and not has_jobs
+        return await self._single.cancel(
+            queue.group, partition, offset, wait_s, leader_epoch, is_marked=is_marked
+        )
 
     async def cancel_unheld(
         self, queue: Queue, offsets: Sequence[int], keys: Sequence[bytes]
@@ -558,8 +575,13 @@ class WorkQueues:
 
     def session(self) -> WorkSession:
         """Return the session for a worker's new stream."""
-        session = WorkSession(self._dispatchers, self._clock, self._is_redriven)
-        session.is_priority_topic = self.priorities.is_priority_topic
+        session = WorkSession(
+            self._dispatchers,
+            self._clock,
+            self._is_redriven,
+            lambda *asked: lacks_order(self._metadata.image, *asked),
+            self.priorities.store_order,
+        )
         self._sessions[session] = None
         return session
 

@@ -144,12 +144,20 @@ class SingleMessages:
         return Found(message, located)
 
     async def cancel(
-        self, group: str, partition: Partition, offset: int, wait_s: float, leader_epoch: int | None
+        self,
+        group: str,
+        partition: Partition,
+        offset: int,
+        wait_s: float,
+        leader_epoch: int | None,
+        *,
+        is_marked: bool,
     ) -> Cancelled:
         """Cancel a message, and wait up to `wait_s` until nobody holds it. The answer is durable.
 
         `leader_epoch`: the epoch in which the caller has found the message. If the log has lost the message
         since, another one may have its offset, and nothing is cancelled (rule 3).
+        `is_marked`: whether replays are to leave the message out.
         """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
@@ -164,6 +172,8 @@ class SingleMessages:
                 raise BrokerNotReady(reason="the message is in or behind an open transaction")
             table.advance(bounds.log_start, bounds.high_watermark)
             is_cancelled = cancel(table, offset, self._clock.now_ms())
+            if is_cancelled and is_marked and table.has_letters:
+                table.changes.exclude_from_replays(offset, table.log_start)
             dispatcher.interrupt()
             dispatcher.hurry(AWAITED_MS)
             dispatcher.wake()

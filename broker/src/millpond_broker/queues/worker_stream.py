@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader
@@ -125,16 +125,10 @@ class PartitionWork:
         return self.session.credit.messages
 
     def ready(self) -> int:
+        if self._lacks_order:
+            self.dispatcher.order_wanted.set()
+            return 0
         if not self.is_connected:
-            if self._would_order_priority():
-                reason = (
-                    f"this worker's order would not cover the messages in {self.partition.name.topic!r};"
-                    " stop sending with a priority, and let a worker without an order finish those first"
-                )
-                self.end(InvalidRequest(reason=reason))
-                # The dispatcher may be iterating over its subscriptions.
-                asyncio.get_running_loop().call_soon(self.dispatcher.leave, self)
-                return 0
             self._connect()
         return self.session.ready(self)
 
@@ -143,17 +137,17 @@ class PartitionWork:
         self.session.ready(self)
         self.dispatcher.wake()
 
-    def _would_order_priority(self) -> bool:
-        """Whether only this worker asks for an order, and its group is new to a priority that has messages. A
-        group that has worked in the priority may finish them (rule Q8).
-        """
-        table, log = self.dispatcher.table, self.partition.log
-        if self.session.options.terms.order == "none" or table is None or log is None:
-            return False
-        if table.is_in_order or not table.is_new or self._start.begin is not None:
-            return False
-        has_messages = log.log_end > max(log.log_start, table.progress.head)
-        return has_messages and self.session.is_priority_topic(self.partition.topic_id)
+    @property
+    def _lacks_order(self) -> bool:
+        order = self.session.options.terms.order
+        return order != "none" and self.session.lacks_order(
+            self.partition.topic_id, self.dispatcher.group, order
+        )
+
+    async def store_order(self) -> None:
+        if self._lacks_order:
+            order = self.session.options.terms.order
+            await self.session.store_order(self.partition.topic_id, self.dispatcher.group, order)
 
     def _connect(self) -> None:
         """Add the worker to the lease table, which lets it reclaim what it holds."""
@@ -210,13 +204,16 @@ class WorkSession:
         dispatchers: Dispatchers,
         clock: Clock,
         is_redriven: Callable[[str, bytes], bool],
+        lacks_order: Callable[[bytes, str, str], bool],
+        store_order: Callable[[bytes, str, str], Awaitable[None]],
     ) -> None:
         """`is_redriven`: whether dead letters of a topic were redriven for a group."""
         self.clock = clock
         self.admit: Callable[[bytes, str], None] = lambda _topic_id, _group: None
         """Raises Forbidden unless the caller may work on the topic for the group."""
         self.may_dead_letter: MayDeadLetter = lambda _topic_id, _is_needed: True
-        self.is_priority_topic: Callable[[bytes], bool] = lambda _topic_id: False
+        self.lacks_order: Final = lacks_order
+        self.store_order: Final = store_order
         self._dispatchers = dispatchers
         self._options: WorkerOptions | None = None
         self._is_redriven = is_redriven

@@ -82,7 +82,7 @@ class AdminService:
     async def _create(self, request: admin_pb2.CreateTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
         if request.companion_of:
-            await self._broker.queues().priorities.check_companion(request.name, request.companion_of)
+            self._broker.queues().priorities.check_companion(request.name, request.companion_of)
         topic, version = await self._broker.topics().create(
             request.name,
             partitions=request.partitions,

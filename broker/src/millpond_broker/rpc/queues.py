@@ -300,14 +300,15 @@ class QueueService:
                 raise InvalidRequest(reason="retry cannot be combined with settle or reopen")
             retried = await self._broker.queues().retry_now(_queue_of(request), request.retry)
             return pb.ChangeWorkResponse(retried=retried)
-        changed = await self._broker.queues().change(
-            _queue_of(request),
-            settle,
-            reopen,
-            spares_redriven=request.spares_redriven,
-            replaces_letters=request.replaces_letters,
-            leader_epoch=_epoch_of(request),
-        )
+        async with self._broker.queues().keys.borrowed(_queue_of(request), request.borrowed_keys):
+            changed = await self._broker.queues().change(
+                _queue_of(request),
+                settle,
+                reopen,
+                spares_redriven=request.spares_redriven,
+                replaces_letters=request.replaces_letters,
+                leader_epoch=_epoch_of(request),
+            )
         return pb.ChangeWorkResponse(settled=changed.settled, reopened=changed.reopened)
 
     # --- receipts -------------------------------------------------------------------------------------
@@ -606,6 +607,7 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         slot=lease.slot,
         spent=leased.is_spent,
         fair=leased.is_fair,
+        redriven=lease.is_redriven,
     )
 
 

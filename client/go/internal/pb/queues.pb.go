@@ -1107,7 +1107,9 @@ type LeasedMessages struct {
 	// lease.
 	Spent bool `protobuf:"varint,14,opt,name=spent,proto3" json:"spent,omitempty"`
 	// The queue uses fair scheduling, so the worker should prefetch few messages.
-	Fair          bool `protobuf:"varint,15,opt,name=fair,proto3" json:"fair,omitempty"`
+	Fair bool `protobuf:"varint,15,opt,name=fair,proto3" json:"fair,omitempty"`
+	// In an ordered queue: a redrive has reopened the message in its own topic.
+	Redriven      bool `protobuf:"varint,16,opt,name=redriven,proto3" json:"redriven,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1236,6 +1238,13 @@ func (x *LeasedMessages) GetSpent() bool {
 func (x *LeasedMessages) GetFair() bool {
 	if x != nil {
 		return x.Fair
+	}
+	return false
+}
+
+func (x *LeasedMessages) GetRedriven() bool {
+	if x != nil {
+		return x.Redriven
 	}
 	return false
 }
@@ -1546,7 +1555,7 @@ type DescribeWorkResponse struct {
 	Settings *DeliverySettings `protobuf:"bytes,16,opt,name=settings,proto3" json:"settings,omitempty"`
 	// In an ordered queue: the keys whose first message waits for a delay, a limit or an operator.
 	BlockedKeys uint64 `protobuf:"varint,17,opt,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
-	// Whether the queue's settings or its latest workers ask for an order.
+	// Whether the queue has an order.
 	Ordered bool `protobuf:"varint,18,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// The queue's time to live. 0: it has none.
 	TtlMs         uint64 `protobuf:"varint,19,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
@@ -3067,7 +3076,8 @@ type ChangeWorkRequest struct {
 	// These messages are no longer delivered. Workers that hold them keep going, and are told that they were
 	// settled.
 	Settle []*OffsetRange `protobuf:"bytes,4,rep,name=settle,proto3" json:"settle,omitempty"`
-	// Settled messages to deliver again. In `<topic>.dlq`: dead letters that the group has not settled there.
+	// Settled messages to deliver again, except cancelled ones.
+	// In `<topic>.dlq`: dead letters that the group has not settled there.
 	Reopen []*OffsetRange `protobuf:"bytes,5,rep,name=reopen,proto3" json:"reopen,omitempty"`
 	// In `<topic>.dlq`: make `settle` skip dead letters that have been redriven.
 	SparesRedriven bool `protobuf:"varint,6,opt,name=spares_redriven,json=sparesRedriven,proto3" json:"spares_redriven,omitempty"`
@@ -3079,8 +3089,12 @@ type ChangeWorkRequest struct {
 	// The caller will discard the dead letters of `reopen`, so the call fails if it would skip one of those
 	// messages, unless that is unsettled, or was redriven and has not died since.
 	ReplacesLetters bool `protobuf:"varint,9,opt,name=replaces_letters,json=replacesLetters,proto3" json:"replaces_letters,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// In an ordered queue's `<topic>.dlq`: the keys of `reopen`, where an empty one also stands for none. Their
+	// messages in `<topic>` wait until these dead letters have ended. While a worker holds such a message, the
+	// call fails with a retriable error.
+	BorrowedKeys  [][]byte `protobuf:"bytes,10,rep,name=borrowed_keys,json=borrowedKeys,proto3" json:"borrowed_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ChangeWorkRequest) Reset() {
@@ -3174,6 +3188,13 @@ func (x *ChangeWorkRequest) GetReplacesLetters() bool {
 		return x.ReplacesLetters
 	}
 	return false
+}
+
+func (x *ChangeWorkRequest) GetBorrowedKeys() [][]byte {
+	if x != nil {
+		return x.BorrowedKeys
+	}
+	return nil
 }
 
 // Sent once the change is durable.
@@ -3866,7 +3887,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x10CancelledMessage\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1a\n" +
 	"\x06ticket\x18\x02 \x01(\x04B\x020\x01R\x06ticket\x12\x16\n" +
-	"\x06offset\x18\x03 \x01(\x04R\x06offset\"\x89\x03\n" +
+	"\x06offset\x18\x03 \x01(\x04R\x06offset\"\xa5\x03\n" +
 	"\x0eLeasedMessages\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1a\n" +
 	"\x06ticket\x18\x02 \x01(\x04B\x020\x01R\x06ticket\x12\x14\n" +
@@ -3882,7 +3903,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05fresh\x18\f \x01(\bR\x05fresh\x12\x1b\n" +
 	"\x04slot\x18\r \x01(\x06B\x020\x01H\x01R\x04slot\x88\x01\x01\x12\x14\n" +
 	"\x05spent\x18\x0e \x01(\bR\x05spent\x12\x12\n" +
-	"\x04fair\x18\x0f \x01(\bR\x04fairB\a\n" +
+	"\x04fair\x18\x0f \x01(\bR\x04fair\x12\x1a\n" +
+	"\bredriven\x18\x10 \x01(\bR\bredrivenB\a\n" +
 	"\x05_lastB\a\n" +
 	"\x05_slotJ\x04\b\b\x10\t\"\xe7\x01\n" +
 	"\aSettled\x12\x16\n" +
@@ -4055,7 +4077,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\asettled\x18\x04 \x03(\v2,.millpond.v1.CancelWorkResponse.SettledEntryR\asettled\x1a:\n" +
 	"\fSettledEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xe9\x02\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\x8e\x03\n" +
 	"\x11ChangeWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -4065,7 +4087,9 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x0fspares_redriven\x18\x06 \x01(\bR\x0esparesRedriven\x12&\n" +
 	"\fleader_epoch\x18\a \x01(\rH\x00R\vleaderEpoch\x88\x01\x01\x12\x14\n" +
 	"\x05retry\x18\b \x03(\x04R\x05retry\x12)\n" +
-	"\x10replaces_letters\x18\t \x01(\bR\x0freplacesLettersB\x0f\n" +
+	"\x10replaces_letters\x18\t \x01(\bR\x0freplacesLetters\x12#\n" +
+	"\rborrowed_keys\x18\n" +
+	" \x03(\fR\fborrowedKeysB\x0f\n" +
 	"\r_leader_epoch\"u\n" +
 	"\x12ChangeWorkResponse\x12\x18\n" +
 	"\asettled\x18\x01 \x01(\x04R\asettled\x12\x1a\n" +

@@ -18,7 +18,6 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.selections import change_selected, list_selected
 from millpond.admin.queue_contents import QueueContents
-from millpond.admin.queue_contents._redrive import REORDER_REMEDY
 from millpond.admin.queue_contents._search import checked_selection
 from millpond.consumer import Consumer
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
@@ -37,7 +36,8 @@ _STILL_WAITING: Final[Mapping[str | None, str]] = {
 }
 _KEYS_HAVE_MOVED: Final = (
     "nothing was replayed: the queue has an order, and added partitions have moved the keys of some of these"
-    " messages. " + REORDER_REMEDY
+    " messages. Leave them out with `since`, or pass reorder_keys=True (--reorder-keys) to let them run"
+    " concurrently with newer messages of their keys"
 )
 
 
@@ -123,13 +123,12 @@ class QueueReruns(QueueContents):
     ) -> int:
         """Redeliver a queue's finished messages, starting from a point in time.
 
-        This covers all priorities. It includes purged, cancelled and dead-lettered messages, and those that a
-        worker's `start` option skipped. Unfinished messages and other groups are not affected.
+        This covers all priorities. It includes purged and dead-lettered messages, and those that a
+        worker's `start` option skipped. Cancelled or unfinished messages and other groups are not affected.
 
         - Messages that are past their own or the queue's `ttl`, or that the queue's `filter` rejects, are
           neither replayed nor counted. The call reads the messages to find them.
-        - A message that was purged or cancelled in the middle of the backlog is skipped until the workers
-          have passed it.
+        - A message that was purged in the middle of the backlog is skipped until the workers have passed it.
         - Replayed messages count towards the queue's `depth`, and can exceed it.
 
         Args:

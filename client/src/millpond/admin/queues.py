@@ -17,7 +17,6 @@ from millpond._core.admin.queue_settings import QueueSettings as QueueSettings  
 from millpond._core.admin.queue_settings import encode_settings, parse_settings
 from millpond._core.queue_messages import checked_keys
 from millpond._transport.admin import queues as calls
-from millpond._transport.admin.selections import skip_failed
 from millpond._transport.connection.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
 from millpond.wire.durations import Backoff as Backoff  # noqa: PLC0414 - programs import it from here
@@ -234,7 +233,7 @@ class QueueAdmin:
 
     async def resume_queue(
         self, topic: str, group: str, *, keys: Iterable[bytes] | None = None, timeout: Duration | None = None
-    ) -> int:
+    ) -> None:
         """Resume delivering the messages of a paused queue, or of some paused keys.
 
         The two kinds of pause are independent: resuming the queue leaves its keys paused, and the reverse.
@@ -242,12 +241,9 @@ class QueueAdmin:
         Args:
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
-            keys: Resume only these keys. An empty list resumes nothing. If a key is not paused, but held by a
-                failed message with `on_dead="pause"`, that message is skipped and becomes a dead letter.
+            keys: Resume only these keys. An empty list resumes nothing. A key that a failed message holds
+                with `on_dead="pause"` still waits for `retry_now` or `skip_message`.
             timeout: Seconds to wait. `None` uses the client's timeout.
-
-        Returns:
-            The number of failed messages that were skipped.
 
         Raises:
             UnknownTopic: The topic does not exist.
@@ -258,12 +254,8 @@ class QueueAdmin:
         deadline = self._connection.deadline(timeout)
         if (keys := checked_keys(keys)) is None:
             await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "false"})
-            return 0
-        paused = await calls.list_paused_keys(
-            self._connection, topic, group, deadline, among=keys, after=None, limit=len(keys)
-        )
+            return
         await calls.change_paused_keys(self._connection, topic, group, sorted(keys), deadline, pause=False)
-        return await skip_failed(self._connection, topic, group, sorted(keys.difference(paused)), deadline)
 
     async def paused_keys(
         self,

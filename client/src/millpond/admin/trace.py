@@ -472,6 +472,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         async with Consumer[bytes | None, bytes | None](
             self._connection,
             topic,
+            partitions=(0,),
             start=log.of_time,
             stop="end",
             buffer_bytes=BUFFER_BYTES,

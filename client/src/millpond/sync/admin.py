@@ -1006,12 +1006,9 @@ class Admin:
     Args:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
-        keys: Resume only these keys. An empty list resumes nothing. If a key is not paused, but held by a
-            failed message with `on_dead="pause"`, that message is skipped and becomes a dead letter.
+        keys: Resume only these keys. An empty list resumes nothing. A key that a failed message holds
+            with `on_dead="pause"` still waits for `retry_now` or `skip_message`.
         timeout: Seconds to wait. `None` uses the client's timeout.
-
-    Returns:
-        The number of failed messages that were skipped.
 
     Raises:
         UnknownTopic: The topic does not exist.
@@ -1134,9 +1131,9 @@ class Admin:
     cancel_message = _as_blocking(asyncio_admin.Admin.cancel_message)
     """Cancel a message by key, for this group only.
 
-    This cancels the message that `find_message` returns. If no handler has started it, none ever will. If
-    a handler is running, `message.is_cancelled` becomes true, an `async` handler is cancelled, and a pool
-    process is killed.
+    This cancels the message that `find_message` returns. If no handler has started it, none ever will,
+    even in a `replay`. If a handler is running, `message.is_cancelled` becomes true, an `async` handler
+    is cancelled, and a pool process is killed.
 
     Just after a failover, it can take ten seconds to learn whether a worker holds the message.
 
@@ -1251,13 +1248,12 @@ class Admin:
     replay = _as_blocking(asyncio_admin.Admin.replay)
     """Redeliver a queue's finished messages, starting from a point in time.
 
-    This covers all priorities. It includes purged, cancelled and dead-lettered messages, and those that a
-    worker's `start` option skipped. Unfinished messages and other groups are not affected.
+    This covers all priorities. It includes purged and dead-lettered messages, and those that a
+    worker's `start` option skipped. Cancelled or unfinished messages and other groups are not affected.
 
     - Messages that are past their own or the queue's `ttl`, or that the queue's `filter` rejects, are
       neither replayed nor counted. The call reads the messages to find them.
-    - A message that was purged or cancelled in the middle of the backlog is skipped until the workers
-      have passed it.
+    - A message that was purged in the middle of the backlog is skipped until the workers have passed it.
     - Replayed messages count towards the queue's `depth`, and can exceed it.
 
     Args:
@@ -1285,6 +1281,26 @@ class Admin:
         OperationTimeout: A timeout or failover interrupted the replay. The error names the partitions
             whose outcome is unknown. Repeating the call can run messages twice.
     """
+    skip_message = _as_blocking(asyncio_admin.Admin.skip_message)
+    """Turn a message that has failed with `on_dead="pause"` into a dead letter, so that its key
+    continues.
+
+    The call is safe to repeat, since it never skips the key's next message.
+
+    Args:
+        topic: The name of the queue's topic.
+        group: The name of the queue's worker group.
+        id: The message's ID, as `blocked_keys` lists it.
+        timeout: Seconds to wait. `None` uses the client's timeout.
+
+    Returns:
+        False if nothing was changed, because that message does not wait for an operator.
+
+    Raises:
+        UnknownTopic: The topic does not exist.
+        UnknownGroup: The topic has no queue for this group.
+        InvalidConfig: `id` is not a message ID.
+    """
     redrive = _as_blocking(asyncio_admin.Admin.redrive)
     """Redeliver dead letters to the queue's workers.
 
@@ -1304,9 +1320,9 @@ class Admin:
         id: Only the message with this ID, such as `emails-0-17`.
         before: Only messages before these offsets, such as those that a dry run has counted. Other
             partitions are left out.
-        reorder_keys: In an ordered queue, also redrive the messages that have expired, that retention
-            has deleted, or whose keys have moved to added partitions. They run concurrently with newer
-            messages of their keys.
+        reorder_keys: In an ordered queue, a message that has expired, that retention has deleted, or
+            whose key has moved to an added partition makes the call wait for its key's running handler.
+            With this option, it runs concurrently with its key's other messages instead.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -1317,8 +1333,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
         InvalidConfig: `id` is not a message ID, or `limit` is below 1.
-        InvalidRequest: Some messages need `reorder_keys`, or are jobs of tasks with the same `order`
-            value. Nothing was redriven.
+        InvalidRequest: Some messages are jobs of tasks with the same `order` value. Nothing was redriven.
     """
     purge = _as_blocking(asyncio_admin.Admin.purge)
     """Discard a queue's messages by settling them unprocessed.

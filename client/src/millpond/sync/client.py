@@ -399,7 +399,8 @@ class Client(Closing):
             order: `"none"` processes messages in any order. `"key"` processes messages with the same key one
                 at a time, in the order in which they were sent; messages without a key count as one key.
                 `"strict"` does the same for all messages of a partition. A failing message blocks those
-                behind it. The strictest order of the queue and its connected workers applies to all of them.
+                behind it. The queue stores the strictest order that a worker asks for, and applies it to all
+                workers until `alter_queue` removes it.
             keyless_order: With `order="key"`, `False` processes messages without a key in any order, as if
                 each had its own key. Switch back to `True` only when the queue is empty, because keyless
                 messages that are awaiting a retry can still be overtaken.

@@ -214,7 +214,7 @@ class CancelledMessage(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "ttl_ms", "last", "order", "fresh", "slot", "spent", "fair")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "ttl_ms", "last", "order", "fresh", "slot", "spent", "fair", "redriven")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -229,6 +229,7 @@ class LeasedMessages(_message.Message):
     SLOT_FIELD_NUMBER: _ClassVar[int]
     SPENT_FIELD_NUMBER: _ClassVar[int]
     FAIR_FIELD_NUMBER: _ClassVar[int]
+    REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -243,7 +244,8 @@ class LeasedMessages(_message.Message):
     slot: int
     spent: bool
     fair: bool
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ...) -> None: ...
+    redriven: bool
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ..., redriven: bool = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead", "recalled")
@@ -592,7 +594,7 @@ class CancelWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch", "retry", "replaces_letters")
+    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch", "retry", "replaces_letters", "borrowed_keys")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -602,6 +604,7 @@ class ChangeWorkRequest(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
     REPLACES_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    BORROWED_KEYS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
@@ -611,7 +614,8 @@ class ChangeWorkRequest(_message.Message):
     leader_epoch: int
     retry: _containers.RepeatedScalarFieldContainer[int]
     replaces_letters: bool
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ..., retry: _Optional[_Iterable[int]] = ..., replaces_letters: bool = ...) -> None: ...
+    borrowed_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ..., retry: _Optional[_Iterable[int]] = ..., replaces_letters: bool = ..., borrowed_keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ChangeWorkResponse(_message.Message):
     __slots__ = ("settled", "reopened", "retried")

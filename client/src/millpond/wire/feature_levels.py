@@ -16,6 +16,8 @@ GROUP_REPAIRS_LEVEL: Final = 29
 """A group can be paused, be reset while it runs, skip records, and store failures (rules G12 to G15)."""
 GROWTH_LEVEL: Final = 29
 """A topic can get more partitions, and keep the order of its keys (rule 85)."""
+CANCELLED_LEVEL: Final = 29
+"""A queue remembers its cancelled messages, and a replay leaves them out (rule Q15)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -169,7 +169,7 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     ],
 )
 async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, verdict, awaited, hurries):
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(10)
@@ -256,7 +256,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
 
 
 async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes(broker):
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     found = []
@@ -272,7 +272,7 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
 
 async def _idle_worker(broker, name="w"):
     """Return the session of a worker with credit, once the dispatcher has nothing to do."""
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", name))
     dispatcher = broker.dispatchers.of("g", TOPIC, 0)
     dispatcher.partition.stable_bounds = lambda: Bounds(0, dispatcher.partition.stable_end, 10)
@@ -318,7 +318,7 @@ async def test_new_messages_that_a_stalled_worker_does_not_take_go_to_another(br
 
 
 async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker):
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(5)
@@ -336,7 +336,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
 
 
 async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(broker):
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.grant(1)
     first, second = (SimpleNamespace(is_ready=False) for _ in range(2))
     assert [session.ready(first), session.ready(second)] == [1, 0]
@@ -344,7 +344,7 @@ async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(br
 
 async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     monkeypatch.setattr(work, "UNREAD_MAX", 2)
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     for offset in range(2):
@@ -372,7 +372,7 @@ async def test_dead_letters_that_a_leader_could_not_produce_do_not_wait_for_a_wo
 async def test_a_subscription_that_another_leadership_has_overtaken_is_refused(broker):
     """Rule Q3."""
     broker.dispatchers.of("g", TOPIC, 0).leader.config = SimpleNamespace(leader_epoch=5)
-    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False, lambda *_: False, None)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0, Start(leader_epoch=3))
     session.start(2, TOPIC, 0, Start(leader_epoch=4))

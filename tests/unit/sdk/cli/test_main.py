@@ -90,6 +90,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
                 "peek",
                 "redrive",
                 "retry",
+                "skip",
                 "replay",
                 "purge",
                 "pause",

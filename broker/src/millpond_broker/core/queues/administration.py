@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.key_rates import SLOTS_MAX
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
-from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT
+from millpond_broker.core.queues.deferred.keys import KIND, SLOT
 from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
@@ -187,25 +187,17 @@ def describe(
         is_trimmed=table.log_start > 0,
         unjudged=_count_unjudged(table, free, count_hidden),
         blocked_keys=_count_blocked_keys(table, now_ms, counted.end),
-        is_ordered=_is_ordered(table),
+        is_ordered=table.is_in_order,
         ttl_ms=table.ttl_ms,
     )
 
 
 def _count_blocked_keys(table: LeaseTable, now_ms: int, end: int) -> int:
     """Only a key's first record waits for anything but its turn, so this counts such records."""
-    if not (end and _is_ordered(table)):
+    if not (end and table.is_in_order):
         return 0
     opened = sum(at < end for at in open_blockers(table, now_ms))
     return table.progress.deferred.count_not_due(now_ms, end) + opened
-
-
-def _is_ordered(table: LeaseTable) -> bool:
-    """Whether the queue has an order, or its workers asked for one before they left."""
-    if table.is_in_order or table.workers:
-        return table.is_in_order
-    deferred = table.progress.deferred
-    return table.records.was_in_order or (deferred.count > 0 and deferred.count_keys(ORDER) > 0)
 
 
 def open_blockers(table: LeaseTable, now_ms: int) -> set[int]:
@@ -345,7 +337,8 @@ def change(
     """
     settled = _settle(table, OffsetSet(settle))
     asked = OffsetSet(reopen)
-    reopened = _reopen(table, _unfinished(table, asked) if is_redrive or table.is_closed else asked)
+    reopenable = _unfinished if is_redrive or table.is_closed else _uncancelled
+    reopened = _reopen(table, reopenable(table, asked))
     if is_redrive and reopened:
         table.changes.mark_redriven(reopened, table.log_start)
     count = sum(end - start - count_hidden(start, end) for start, end in reopened)
@@ -359,7 +352,7 @@ def count_reopenable(
     """Return how many of these records `change` would reopen; None in a dead-letter topic."""
     if table.is_closed:
         return None
-    records = OffsetSet(ranges)
+    records = _uncancelled(table, OffsetSet(ranges))
     records.discard(0, table.log_start)
     records.discard(table.next_offset, OFFSET_MAX)
     settled = (part for asked in records for part in table.progress.settled_in(*asked))
@@ -474,12 +467,9 @@ def _cancel_held(table: LeaseTable, records: OffsetSet) -> int:
     cancelled before.
     """
     changes = table.changes
-    held = {*holders_by_offset(table)}
-    if table.awaits_earlier_workers:
-        held.update(at for part in table.doubtful for at in range(*part))
     started = [table.possibly_started_offsets(worker) for worker in table.workers.values()]
     count = 0
-    for offset in sorted(among(held, records)):
+    for offset in sorted(among(possibly_held(table), records)):
         records.discard(offset, offset + 1)
         if offset not in changes.cancelled:
             count += 1
@@ -508,6 +498,14 @@ def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
     for part in (each for step in table.changes.unstored_steps() for each in step.finished):
         unfinished.discard(*part)
     return unfinished
+
+
+def _uncancelled(table: LeaseTable, records: OffsetSet) -> OffsetSet:
+    """Leave out the records that are cancelled, even if that is not stored yet."""
+    cancelled = table.progress.cancelled.copy()
+    for part in (each for step in table.changes.unstored_steps() for each in step.cancelled):
+        cancelled.add(*part)
+    return OffsetSet(part for each in records for part in cancelled.missing(*each))
 
 
 def _reopen(table: LeaseTable, records: OffsetSet) -> OffsetSet:
@@ -577,6 +575,12 @@ def holders_by_offset(table: LeaseTable) -> dict[int, str]:
         for lease in worker.held.values():
             held |= dict.fromkeys((offset for part in lease.left for offset in range(*part)), name)
     return held
+
+
+def possibly_held(table: LeaseTable) -> set[int]:
+    """Return the records that somebody holds, or that a worker of an earlier leader may hold."""
+    doubtful = table.doubtful if table.awaits_earlier_workers else ()
+    return {*holders_by_offset(table), *(at for part in doubtful for at in range(*part))}
 
 
 def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:

@@ -15,7 +15,7 @@ table calls the methods of the last section.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import groupby, takewhile
 from typing import Final
@@ -27,7 +27,7 @@ from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
 from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.placement.chooser import PlacementChooser
-from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys
+from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys, held_keys
 from millpond_broker.core.queues.progress import AT_ONCE_MS, NEVER_LEASED, Change, Move, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.slots import PARKED_MAX
@@ -81,6 +81,8 @@ class AvailableRecords:
         self._chooser: Final = chooser
         self._has_letters: Final = has_letters
         self._settings: QueueSettings = DEFAULTS
+        self._held_keys: Mapping[int, bytes] = {}
+        """The paused and the borrowed keys."""
         self._placement = Placement(places)
         self.key_source = ""
         """Which key of each record `take_keys` needs; see `record_keys`. Empty: the queue needs no keys."""
@@ -153,7 +155,7 @@ class AvailableRecords:
         """Whether any record may be leased. A strict order cannot go past a paused key (rule Q25)."""
         if self._settings.is_paused or self._chooser.is_pending or self._suspensions:
             return False
-        return not self._settings.paused_keys or self._placement.has_windows
+        return self._placement.has_windows or not self._held_keys
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -216,11 +218,6 @@ class AvailableRecords:
     def is_fair(self) -> bool:
         """Whether keys take turns (rule Q19)."""
         return self._placement.is_fair
-
-    @property
-    def was_in_order(self) -> bool:
-        """Whether the latest workers have got their records in order."""
-        return self._placement.is_in_order
 
     @property
     def awaits_outcomes(self) -> bool:
@@ -554,6 +551,7 @@ class AvailableRecords:
 
     def follow(self, settings: QueueSettings) -> Sequence[int]:
         """Apply new settings of the queue. Return as `Placement.pause`."""
+        self._held_keys = held_keys(settings.paused_keys, settings.borrowed_keys)
         self._settings = settings
         text = settings.filter
         if not text or not self._has_letters:  # dead letters were accepted when they were first delivered
@@ -563,7 +561,7 @@ class AvailableRecords:
             for offset in self._progress.redeliveries:  # a record with a history was accepted
                 unjudged.discard(offset, offset + 1)
             self.filter_verdicts = FilterVerdicts(text, parse_filter(text), self.next_offset, unjudged)
-        return self._placement.pause(settings.paused_keys)
+        return self._placement.pause(self._held_keys)
 
     def note_consumer(self, *, begin: int | None, redriven_only: bool) -> None:
         """Note that a worker or a receive call has come; see `LeaseTable.connect` (rule Q11)."""
@@ -701,7 +699,7 @@ class AvailableRecords:
         self._waiting.discard(OffsetSet([(0, OFFSET_MAX)]))
         self._placement = placement
         self.key_source = placement.source
-        placement.pause(self._settings.paused_keys)
+        placement.pause(self._held_keys)
         placement.place(sorted(offsets), now, now_ms)
         return True
 

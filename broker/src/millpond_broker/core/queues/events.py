@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import EventCodec
+from millpond.wire.feature_levels import CANCELLED_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
 
 
 class ProgressLoaded(NamedTuple):
@@ -80,6 +81,8 @@ class ProgressExtended(NamedTuple):
     producer_ids: tuple[int, ...] = ()
     epochs: tuple[int, ...] = ()
     finished_from: int = 0
+    cancelled_starts: tuple[int, ...] = ()
+    cancelled_ends: tuple[int, ...] = ()
 
 
 class ProgressMarked(NamedTuple):
@@ -175,6 +178,10 @@ class LoadReached(NamedTuple):
     load: int
 
 
+def _level_of_fields(event: Event) -> int:
+    return CANCELLED_LEVEL if isinstance(event, ProgressExtended) and event.cancelled_starts else 0
+
+
 CODEC: Final = EventCodec(
     {
         "progress-loaded": ProgressLoaded,
@@ -188,5 +195,6 @@ CODEC: Final = EventCodec(
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
     },
+    level_of_fields=_level_of_fields,
 )
 """The names of the events are stored, and must not change."""

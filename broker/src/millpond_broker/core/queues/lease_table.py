@@ -519,6 +519,9 @@ class LeaseTable:
         records_max = self._capacity(worker, records_max, now)
         if records_max <= 0:
             return None
+        first = self.first_due(worker, now) if self.progress.finished.count else None
+        if first is not None and self._has_redriven(Range(first, first + records_max)):
+            records_max = 1
         picked = self.records.pick_due(records_max, now, end, self._follower(worker))
         return None if picked is None else self._lease(worker, picked, now)
 
@@ -545,8 +548,13 @@ class LeaseTable:
         slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
         ticket = self.changes.new_ticket()
         lease = Lease(ticket, records, entry.failures, entry.deaths, is_last, order, entry.is_fresh, slot)
+        if self.progress.finished.count and self._has_redriven(records):
+            lease = lease._replace(is_redriven=True)
         state.held[ticket] = Held(lease, OffsetSet([records]), now)
         return lease
+
+    def _has_redriven(self, records: Range) -> bool:
+        return self.has_letters and any(self.progress.finished.within(*records))
 
     def _wall_ms(self, at: float) -> int:
         """Convert a time of the monotonic clock to ms since 1970."""

@@ -52,6 +52,8 @@ class Lease(NamedTuple):
     """Whether it is certain that no handler has begun these records under an earlier lease (rule Q15)."""
     slot: int | None = None
     """The key of the limit for which the record has a slot (rule Q16)."""
+    is_redriven: bool = False
+    """Whether a redrive has reopened the record in its own topic. It is then leased alone (rule Q10)."""
 
 
 class Settlement(NamedTuple):

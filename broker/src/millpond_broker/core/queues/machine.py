@@ -510,7 +510,7 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield e.ClockRead(*key, stored.clock_ms)
         whole = stored.progress.whole()
         # The lists may be too long for one event, so they follow in parts.
-        without_lists = whole._replace(settled=(), redeliveries=(), reopened=(), finished=())
+        without_lists = whole._replace(settled=(), redeliveries=(), reopened=(), finished=(), cancelled=())
         yield from changed(key, stored.step, without_lists)
         for at in range(0, len(whole.settled), RANGES_MAX):
             yield from changed(key, stored.step, Change(settled=whole.settled[at : at + RANGES_MAX]))
@@ -518,6 +518,8 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield from changed(key, stored.step, Change(redeliveries=whole.redeliveries[at : at + ROWS_MAX]))
         for at in range(0, len(whole.finished), RANGES_MAX):
             yield from changed(key, stored.step, Change(finished=whole.finished[at : at + RANGES_MAX]))
+        for at in range(0, len(whole.cancelled), RANGES_MAX):
+            yield from changed(key, stored.step, Change(cancelled=whole.cancelled[at : at + RANGES_MAX]))
         for at in range(0, len(whole.reopened), RANGES_MAX):
             yield from changed(key, stored.step, Change(reopened=whole.reopened[at : at + RANGES_MAX]))
         for piece in stored.progress.deferred.pieces():
@@ -579,6 +581,8 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
         producer_ids=tuple(producer_id for producer_id, _ in filter(None, transactions)),
         epochs=tuple(epoch for _, epoch in filter(None, transactions)),
         finished_from=change.finished_from,
+        cancelled_starts=tuple(part.start for part in change.cancelled),
+        cancelled_ends=tuple(part.end for part in change.cancelled),
     )
     if extended != e.ProgressExtended(*key):
         events.append(extended)
@@ -700,6 +704,7 @@ def _with_extended_fields(change: Change, extended: e.ProgressExtended) -> Chang
         dead=tuple(zip(extended.dead_reasons, extended.dead_counts, strict=True)),
         is_closed=extended.is_closed,
         finished_from=extended.finished_from,
+        cancelled=tuple(map(Range, extended.cancelled_starts, extended.cancelled_ends)),
     )
 
 

@@ -89,6 +89,7 @@ class Step:
     """Whether a worker may be idle until the step is stored."""
     moves: list[Move] = field(default_factory=list)
     finished_from: int = 0
+    cancelled: list[Range] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         """Whether the step has to be stored."""
@@ -147,6 +148,7 @@ class Step:
             self.is_closed,
             moves=tuple(self.moves),
             finished_from=self.finished_from,
+            cancelled=tuple(self.cancelled),
         )
 
 
@@ -257,6 +259,11 @@ class PendingChanges:
         deleted messages, which bounds their number.
         """
         self.pending.finished += records
+        self.pending.finished_from = log_start
+
+    def exclude_from_replays(self, offset: int, log_start: int) -> None:
+        """Let no replay reopen a cancelled message (rule Q15). Drop old marks, as `mark_redriven` does."""
+        self.pending.cancelled.append(Range(offset, offset + 1))
         self.pending.finished_from = log_start
 
     def undo_reopening(self, records: Range) -> None:

@@ -42,12 +42,7 @@ def excluding_group(image: MetadataImage, topic: TopicImage, *, has_key: bool) -
 def check_priority(image: MetadataImage, topic: TopicImage, *, has_key: bool) -> None:
     """Raise InvalidRequest if the settings of one of the topic's queues exclude a message's priority."""
     if (group := excluding_group(image, topic, has_key=has_key)) is not None:
-        raise priority_rejection(topic, group)
-
-
-def priority_rejection(topic: TopicImage, group: str) -> InvalidRequest:
-    """Return the error for a message whose priority the queue's order excludes."""
-    return InvalidRequest(
-        reason=f"the queue {group!r} of {topic.name!r} has an order, and a message with a priority would run"
-        " concurrently with earlier ones; omit the priority"
-    )
+        raise InvalidRequest(
+            reason=f"the queue {group!r} of {topic.name!r} has an order, and a message with a priority would"
+            " run concurrently with earlier ones; omit the priority"
+        )

@@ -181,7 +181,9 @@ class Change(NamedTuple):
     first, and the pages turn them into deferred ones.
     """
     finished_from: int = 0
-    """Removes the records before this offset from `Progress.finished`."""
+    """Removes the records before this offset from `Progress.finished` and `Progress.cancelled`."""
+    cancelled: Sequence[Range] = ()
+    """Adds to `Progress.cancelled`."""
 
 
 @dataclass(slots=True)
@@ -203,6 +205,8 @@ class Progress:
     """The records that no redrive may reopen (rule Q10). If `is_closed`, these are the dead letters that the
     group has dealt with. Otherwise they are the messages that were redriven, and have not died since.
     """
+    cancelled: OffsetSet = field(default_factory=OffsetSet)
+    """The records that no replay may reopen (rule Q15)."""
     expired: int = 0
     """How many records were settled because they were past their time to live."""
     dead: dict[str, int] = field(default_factory=dict)
@@ -250,6 +254,9 @@ class Progress:
             self._count_dead_letters(reason, count)
         if change.finished_from:
             self.finished.discard(0, change.finished_from)
+            self.cancelled.discard(0, change.finished_from)
+        for part in change.cancelled:
+            self.cancelled.add(*part)
         for part in change.finished:
             self.finished.add(*part)
         for part in change.reopened:
@@ -335,7 +342,7 @@ class Progress:
 
     def truncate_from(self, end: int) -> None:
         """Drop the state from `end` on, where the log has lost its records and will get others."""
-        for offsets in (self.passed, self.reopened, self.finished, self.deferred):
+        for offsets in (self.passed, self.reopened, self.finished, self.cancelled, self.deferred):
             offsets.discard(end, OFFSET_MAX)
         self._drop_redeliveries(end, OFFSET_MAX)
         self.head = min(self.head, end)
@@ -430,6 +437,7 @@ class Progress:
             self.letter_producer,
             reopened=[*self.reopened],
             finished=[*self.finished],
+            cancelled=[*self.cancelled],
             expired=self.expired,
             dead=tuple(self.dead.items()),
             is_closed=self.is_closed,
@@ -444,6 +452,7 @@ class Progress:
             redeliveries=self.redeliveries.copy(),
             reopened=self.reopened.copy(),
             finished=self.finished.copy(),
+            cancelled=self.cancelled.copy(),
             dead=self.dead.copy(),
             slots=self.slots.copy(),
             taken=self.taken.copy(),

@@ -58,6 +58,8 @@ class RestoreSteps:
             yield Change(redeliveries=entries)
         for finished in _chunks(whole.finished, RANGES_MAX):
             yield Change(finished=finished)
+        for cancelled in _chunks(whole.cancelled, RANGES_MAX):
+            yield Change(cancelled=cancelled)
         for reopened in _chunks(whole.reopened, RANGES_MAX):
             yield Change(reopened=reopened)
 

@@ -98,6 +98,8 @@ class QueueSettings:
     """What a final failure does in an ordered queue: "skip" the message, or "pause" its key behind it."""
     paused_keys: Mapping[int, bytes] = field(default_factory=dict, hash=False, repr=False)
     """The keys whose messages are not leased, by their `order_key` (rule Q25)."""
+    borrowed_keys: Mapping[int, bytes] = field(default_factory=dict, compare=False, repr=False)
+    """Only in `effective_settings_of`: likewise, the keys that redriven dead letters hold (rule Q28)."""
 
 
 DEFAULTS: Final = QueueSettings()
@@ -121,9 +123,25 @@ def is_task_queue(topic: str, group: str) -> bool:
     return group == topic and is_queue_of_app(topic)
 
 
+def lacks_order(image: MetadataImage, topic_id: bytes, group: str, order: str) -> bool:
+    """Whether a queue has yet to store the order that a worker of this topic asks for (rule Q7)."""
+    topic = queue_topic(image, topic_id, group)
+    if topic is None or group not in topic.queues or is_task_queue(topic.name, group):
+        return False
+    if topic.topic_id != topic_id and is_dead_letter_topic(image, topic_id):
+        return False  # a reader of dead letters does not order their queue
+    stored = topic.queues[group]
+    must_stay_by_key = stored.order == "key" and (stored.paused_keys or stored.depth_per_key or stored.fair)
+    return ORDERS.index(order) > ORDERS.index(stored.order) and not must_stay_by_key
+
+
 def effective_settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
     """The settings by which a leader leases. Only a primary cluster gives new leases (rule M1)."""
     settings = settings_of(image, topic_id, group)
+    if settings.order != "none":
+        letters = image.topics.get(image.topic_ids.get(image.topics[topic_id].name + DEAD_LETTERS, b""))
+        if letters is not None and (borrowed := letters.queues.get(group, DEFAULTS).paused_keys):
+            settings = replace(settings, borrowed_keys=borrowed)
     return settings if image.role.is_primary else replace(settings, is_paused=True)
 
 

@@ -168,8 +168,8 @@ class ChosenById(Chosen, kw_only=True, forbid_unknown_fields=True):
 ReorderKeys = Annotated[
     bool,
     msgspec.Meta(
-        description="In an ordered queue, also run the messages that cannot wait for their keys,"
-        " since their originals were deleted or their keys have moved to added partitions."
+        description="In an ordered queue, do not wait for the key of a message whose original was deleted,"
+        " or whose key has moved to an added partition."
     ),
 ]
 
@@ -186,6 +186,12 @@ class Retried(OfKey, kw_only=True, forbid_unknown_fields=True):
     reason: str | None = None
     id: str | None = None
     dry_run: bool = False
+
+
+class Skipped(OfGroup, kw_only=True, forbid_unknown_fields=True):
+    """The message that waits for an operator."""
+
+    id: str
 
 
 class Replayed(OfKey, kw_only=True, forbid_unknown_fields=True):
@@ -308,7 +314,7 @@ async def pause_queue(gateway: Gateway, call: HttpCall) -> None:
 
 
 async def resume_queue(gateway: Gateway, call: HttpCall) -> None:
-    """Hand out messages again. With a key, lift its pause, or else skip a failed message that holds it."""
+    """Hand out messages again. With a key, lift its pause. A failed message that holds it stays."""
     admin, topic, group = await resolve_queue(gateway, call)
     await admin.resume_queue(topic, group, keys=call.query.keys)
 
@@ -422,8 +428,14 @@ async def retry_now(gateway: Gateway, call: HttpCall) -> Changed:
     return Changed(count=count)
 
 
+async def skip(gateway: Gateway, call: HttpCall) -> Changed:
+    """Turn a failed message that holds its key into a dead letter. The count is 0 if it no longer does."""
+    admin, topic, group = await resolve_queue(gateway, call)
+    return Changed(count=int(await admin.skip_message(topic, group, id=call.query.id)))
+
+
 async def replay(gateway: Gateway, call: HttpCall) -> Changed:
-    """Deliver finished messages again, including purged and dead ones. Queues of tasks are rejected."""
+    """Deliver finished messages again, except cancelled ones. Queues of tasks are rejected."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: Replayed = call.query
     since = milliseconds_of(wanted.since, "since")
@@ -472,6 +484,7 @@ OPERATIONS = (
     ),
     Operation(method="POST", path=f"{_QUEUE}/redrive", run=redrive, query=Redriven, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/retry-now", run=retry_now, query=Retried, answer=Changed),
+    Operation(method="POST", path=f"{_QUEUE}/skip", run=skip, query=Skipped, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/replay", run=replay, query=Replayed, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/purge", run=purge, query=ChosenById, answer=Changed),
     Operation(method="PATCH", path=_QUEUE, run=alter_queue, query=OfGroup, body=Settings, answer=Queue),

@@ -179,13 +179,11 @@ class Source:
         """Start the worker, unless it has started already. Raises MillpondError."""
         async with self._opening:
             if self._worker is None:
-                order = await self._prepare(self.place)
-                self._has_order = order != "none"
+                self._has_order = await self._prepare(self.place) != "none"
                 client = await self._cluster.client()
                 self._worker = await client.worker(
                     self.place.topic,
                     group=self.place.group,
-                    order=order,
                     keyless_order=False,
                     dead_letters=self.place.is_dead,
                 )

@@ -48,7 +48,9 @@ class QueueSettings(AsDict):
     rate: float | None = None
     """The rate limit for the whole group, in messages per second."""
     order: Order = "none"
-    """`"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any order."""
+    """`"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any order. A
+    worker that asks for a stricter order stores it here.
+    """
     dead_letter: bool = True
     """Whether a message becomes a dead letter when its last retry fails. If false, it is dropped."""
     paused: bool = False
@@ -75,7 +77,7 @@ class QueueSettings(AsDict):
     on_dead: Literal["skip", "pause"] = "skip"
     """What happens to a key when one of its messages fails permanently. With `"skip"`, its next message runs.
     With `"pause"`, the failed message keeps its place and holds the key: `retry_now` runs it again, and
-    `resume_queue` with `keys` skips it. `"pause"` requires the queue's `order` to be `"key"` or `"strict"`.
+    `skip_message` skips it. `"pause"` requires the queue's `order` to be `"key"` or `"strict"`.
     """
     paused_keys: int = 0
     """The number of keys that `pause_queue` has paused. `paused_keys()` lists them."""

@@ -122,6 +122,7 @@ class Lease:
         "fresh_until",
         "is_in_inbox",
         "is_last",
+        "is_redriven",
         "is_suspect",
         "left",
         "message_bytes",
@@ -145,6 +146,8 @@ class Lease:
         self.failures = failures
         self.is_last = False
         """Whether a failure of this attempt is final."""
+        self.is_redriven = partition.is_redriven
+        """Whether the message is a redriven dead letter."""
         self.shift = 0
         """What to add to a message's offset to get its offset in `partition`. It is 0 except for a redriven
         dead letter, which is leased from the dead-letter topic but shows its original offset (rule Q10).
@@ -181,11 +184,6 @@ class Lease:
     def held(self) -> list[Range]:
         """The ranges without a durable outcome. The worker names them when it subscribes again (rule Q2)."""
         return list(self._durable.missing(self.start, self.end))
-
-    @property
-    def is_redriven(self) -> bool:
-        """Whether the message is a redriven dead letter."""
-        return self.partition.is_redriven
 
     def slot_key(self) -> int | None:
         """The key for which the lease came with a slot."""

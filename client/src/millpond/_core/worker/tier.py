@@ -215,6 +215,8 @@ class Leased(NamedTuple):
     """Whether no later lease needs the partition's latest batches."""
     is_fair: bool = False
     """Whether the queue's keys take turns (rule Q19)."""
+    is_redriven: bool = False
+    """Whether a redrive has reopened the message in its own topic."""
 
 
 class Settled(NamedTuple):
@@ -618,6 +620,7 @@ class Tier:
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect = leased.deaths >= SUSPECT_DEATHS
         lease.is_last = leased.is_last
+        lease.is_redriven |= leased.is_redriven
         lease.slot = leased.slot
         lease.message_bytes = partition.message_bytes
         if leased.is_fresh:

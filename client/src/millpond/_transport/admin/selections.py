@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.backoff import Deadline
-from millpond._core.queue_topics import tiers
 from millpond._transport.admin.work import STATE_NUMBERS, Listed, ask_leaders, listed_of, queue_request_fields
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
@@ -17,8 +16,6 @@ from millpond.wire.selections import Selection
 
 PAGE: Final = 10_000
 """The most messages that one request lists."""
-KEYS_MAX: Final = 1000
-"""The most keys that one request resumes."""
 
 Action = Literal["purge", "retry", "skip"]
 _ACTIONS: Final = {"purge": pb.WORK_ACTION_PURGE, "retry": pb.WORK_ACTION_RETRY, "skip": pb.WORK_ACTION_SKIP}
@@ -87,24 +84,6 @@ async def change_selected(
     attempt_s = connection.left_s(deadline) / 2
     responses = await ask_leaders(connection, "ChangeSelected", requests, deadline, attempt_s=attempt_s)
     return sum(response.changed for response in responses.values())
-
-
-async def skip_failed(
-    connection: Connection, topic: str, group: str, keys: Sequence[bytes], deadline: Deadline
-) -> int:
-    """Let the failed messages that hold these keys die (rule Q26), and return their number."""
-    skipped = 0
-    await connection.topic(topic, deadline)
-    known = connection.view.topics
-    places = [TopicPartition(it, at) for it in tiers(topic, known) for at in range(len(known[it].partitions))]
-    for at in range(0, len(keys), KEYS_MAX):
-        blocking = Selection(["waiting"], keys=keys[at : at + KEYS_MAX], only_blocking=True, only_failed=True)
-        found = await list_selected(connection, group, dict.fromkeys(places, blocking), deadline)
-        # With an end, a repeated request does not skip the key's next message too.
-        failed = {key: it for key, page in found.items() for it in page if it.waits_for == "operator"}
-        ends = {key: blocking._replace(end=last.offset + 1) for key, last in failed.items()}
-        skipped += await change_selected(connection, group, ends, "skip", deadline)
-    return skipped
 
 
 def _with_keys(selections: Mapping[TopicPartition, Selection]) -> dict[TopicPartition, Selection]:

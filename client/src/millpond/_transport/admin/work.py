@@ -180,6 +180,7 @@ async def change_seen(
     *,
     reopen: bool,
     spares_redriven: bool = False,
+    borrowed_keys: Sequence[bytes] = (),
 ) -> int:
     """Like `change`, for messages that were seen earlier. Those that the log has lost since are skipped."""
     by_epoch: dict[int | None, dict[TopicPartition, set[int]]] = {}
@@ -195,6 +196,7 @@ async def change_seen(
             deadline,
             reopen=reopen,
             spares_redriven=spares_redriven,
+            borrowed_keys=borrowed_keys,
             leader_epoch=leader_epoch,
         )
     return changed
@@ -209,12 +211,13 @@ async def change(
     reopen: bool,
     spares_redriven: bool = False,
     replaces_letters: bool = False,
+    borrowed_keys: Sequence[bytes] = (),
     leader_epoch: int | None = None,
 ) -> int:
     """Settle the messages in these offset ranges, or with `reopen` redrive them. Return how many changed.
 
     `spares_redriven`: do not settle dead letters that were redriven meanwhile. `leader_epoch`: the epoch in
-    which the offsets were seen. `replaces_letters`: as in `ChangeWorkRequest`.
+    which the offsets were seen. `replaces_letters`, `borrowed_keys`: as in `ChangeWorkRequest`.
     """
     changed = 0
     waiting = {key: list(parts) for key, parts in ranges.items() if parts}
@@ -226,6 +229,7 @@ async def change(
                 "reopen" if reopen else "settle": some,
                 "spares_redriven": spares_redriven,
                 "replaces_letters": replaces_letters,
+                "borrowed_keys": borrowed_keys,
                 "leader_epoch": leader_epoch,
             }
             requests[key] = pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), **named)

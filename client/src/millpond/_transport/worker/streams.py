@@ -490,6 +490,7 @@ class WorkerStreams:
                 slot=slot,
                 is_spent=lease.spent,
                 is_fair=lease.fair,
+                is_redriven=lease.redriven,
             )
             if leased.deaths:
                 _log_leased_again(stream, leased)

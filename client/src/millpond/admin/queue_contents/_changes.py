@@ -1,4 +1,6 @@
-"""The `client.admin` methods that change the state of a work queue's messages: cancel, redrive and purge."""
+"""The `client.admin` methods that change the state of a work queue's messages: cancel, skip,
+redrive, purge.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +39,9 @@ class QueueChanges(QueueRedrive):
     ) -> Cancellation | None:
         """Cancel a message by key, for this group only.
 
-        This cancels the message that `find_message` returns. If no handler has started it, none ever will. If
-        a handler is running, `message.is_cancelled` becomes true, an `async` handler is cancelled, and a pool
-        process is killed.
+        This cancels the message that `find_message` returns. If no handler has started it, none ever will,
+        even in a `replay`. If a handler is running, `message.is_cancelled` becomes true, an `async` handler
+        is cancelled, and a pool process is killed.
 
         Just after a failover, it can take ten seconds to learn whether a worker holds the message.
 
@@ -62,6 +64,41 @@ class QueueChanges(QueueRedrive):
         return await single_messages.cancel(
             self._connection, topic, group, checked_key(key), wait_s=checked_wait(wait), deadline=deadline
         )
+
+    async def skip_message(
+        self,
+        topic: str,
+        group: str,
+        *,
+        id: str,  # noqa: A002 - as messages call it
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Turn a message that has failed with `on_dead="pause"` into a dead letter, so that its key
+        continues.
+
+        The call is safe to repeat, since it never skips the key's next message.
+
+        Args:
+            topic: The name of the queue's topic.
+            group: The name of the queue's worker group.
+            id: The message's ID, as `blocked_keys` lists it.
+            timeout: Seconds to wait. `None` uses the client's timeout.
+
+        Returns:
+            False if nothing was changed, because that message does not wait for an operator.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            UnknownGroup: The topic has no queue for this group.
+            InvalidConfig: `id` is not a message ID.
+        """
+        deadline = self._connection.deadline(timeout)
+        failed = Selection(["waiting"], only_blocking=True, only_failed=True)
+        # A missing ID must be rejected, and not select every message.
+        selected = await self._selections(
+            topic, group, failed, deadline, message_id=id or "", access="change"
+        )
+        return await change_selected(self._connection, group, selected, "skip", deadline) > 0
 
     async def redrive(
         self,
@@ -96,9 +133,9 @@ class QueueChanges(QueueRedrive):
             id: Only the message with this ID, such as `emails-0-17`.
             before: Only messages before these offsets, such as those that a dry run has counted. Other
                 partitions are left out.
-            reorder_keys: In an ordered queue, also redrive the messages that have expired, that retention
-                has deleted, or whose keys have moved to added partitions. They run concurrently with newer
-                messages of their keys.
+            reorder_keys: In an ordered queue, a message that has expired, that retention has deleted, or
+                whose key has moved to an added partition makes the call wait for its key's running handler.
+                With this option, it runs concurrently with its key's other messages instead.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -109,8 +146,7 @@ class QueueChanges(QueueRedrive):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
             InvalidConfig: `id` is not a message ID, or `limit` is below 1.
-            InvalidRequest: Some messages need `reorder_keys`, or are jobs of tasks with the same `order`
-                value. Nothing was redriven.
+            InvalidRequest: Some messages are jobs of tasks with the same `order` value. Nothing was redriven.
         """
         deadline = self._connection.deadline(in_seconds(timeout))
         selection = checked_selection(["dead"], reason=reason, keys=keys, limit=limit)

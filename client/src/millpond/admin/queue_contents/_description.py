@@ -73,7 +73,7 @@ class BlockedKey:
     key: bytes | None
     waits_for: Wait
     """What the message waits for: its next attempt after a failure (`"retry"`) or a release (`"delay"`), a
-    token or slot (`"limit"`), a retry or resume after its final failure (`"operator"`), or the end of its
+    token or slot (`"limit"`), a retry or skip after its final failure (`"operator"`), or the end of its
     key's pause (`"resume"`).
     """
     id: str

@@ -25,6 +25,7 @@ class QueueGroup(CommandGroup):
         settings.defaults,
         messages.peek,
         messages.retry,
+        messages.skip,
         messages.replay,
         messages.redrive,
         messages.purge,

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     type=click.Choice(("none", "key", "strict")),
     default="none",
     show_default=True,
-    help="Process messages in order per key (key) or per partition (strict).",
+    help="Process messages in order per key (key) or per partition (strict). The queue stores this order.",
 )
 @click.option(
     "--priorities",

@@ -1,4 +1,4 @@
-"""The `millpond queue` commands that peek at, retry, replay, redrive and purge messages."""
+"""The `millpond queue` commands that peek at, retry, skip, replay, redrive and purge messages."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def replay(
     yes: bool,
     **only: Any,
 ) -> None:
-    """Redeliver finished messages, including purged messages and dead letters.
+    """Redeliver finished messages, including purged and dead ones, but not cancelled ones.
 
     Prints the message count first and, in a terminal, asks for confirmation. Other groups are not affected.
     Task queues cannot be replayed.
@@ -183,6 +183,26 @@ async def _print_replay_notes(
             f"millpond: the queue keeps its {counted(dead, 'dead letter')};"
             " a redrive would run replayed ones again"
         )
+
+
+@click.command("skip", cls=Command)
+@click.argument("topic")
+@OF_GROUP
+@click.option(
+    "--id", "message_id", required=True, metavar="ID", help="The message, as `queue keys` lists it."
+)
+@common
+def skip(common: CommonOptions, topic: str, *, group: str | None, message_id: str) -> None:
+    """Turn a message that has failed with --on-dead pause into a dead letter, so that its key continues.
+
+    Examples:
+      millpond queue skip entries --id entries-0-17
+    """
+
+    async def work(client: Client, group: str) -> int:
+        return int(await client.admin.skip_message(topic, group, id=message_id))
+
+    _print_count(common, topic, "skipped", with_queue(common, topic, group, work), dry_run=False)
 
 
 @click.command("redrive", cls=Command, epilog=TIMES)

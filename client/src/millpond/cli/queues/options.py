@@ -71,8 +71,8 @@ DRY_RUN: Final = click.option("--dry-run", is_flag=True, help="Count the message
 REORDER_KEYS: Final = click.option(
     "--reorder-keys",
     is_flag=True,
-    help="In an ordered queue, also run the messages that cannot wait for their keys, since their originals"
-    " were deleted or their keys have moved to added partitions.",
+    help="In an ordered queue, do not wait for the key of a message whose original was deleted, or whose"
+    " key has moved to an added partition.",
 )
 CHANGES: Final = combine_options(
     ID,

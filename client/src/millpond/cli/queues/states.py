@@ -51,8 +51,8 @@ def pause(common: CommonOptions, topic: str, group: str | None, keys: list[bytes
 def resume(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
     """Resume message delivery from a paused queue, or for paused keys.
 
-    If a --key is not paused, but held by a failed message with --on-dead pause, that message is skipped;
-    `retry` runs it again instead. Without --key, paused keys stay paused.
+    A key that a failed message holds with --on-dead pause needs `retry` or `skip` instead.
+    Without --key, paused keys stay paused.
 
     Examples:
       millpond queue resume emails
@@ -61,8 +61,12 @@ def resume(common: CommonOptions, topic: str, group: str | None, keys: list[byte
 
     async def work(client: Client, group: str) -> str:
         paused = keys and await client.admin.paused_keys(topic, group, keys=keys, limit=len(keys))
-        if skipped := await client.admin.resume_queue(topic, group, keys=keys):
-            say(f"millpond: skipped {counted(skipped, 'failed message')}")
+        await client.admin.resume_queue(topic, group, keys=keys)
+        blocked = (await client.admin.describe_queue(topic, group, keys=keys)).blocked if keys else ()
+        if failed := [it.id for it in blocked if it.waits_for == "operator"]:
+            say(
+                f"millpond: still held by {', '.join(failed)}; use `millpond queue retry` or `skip` with --id"
+            )
         elif keys and not paused:
             say("millpond: no such key was paused; see `millpond queue keys`")
         settings = {each.group: each.settings for each in await client.admin.list_queues(topic)}

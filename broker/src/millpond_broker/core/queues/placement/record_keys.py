@@ -6,7 +6,8 @@ hashes are stored with deferred records, so they must not change between version
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import ChainMap
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import mmh3
@@ -96,6 +97,19 @@ def hashed(
 def order_key(key: bytes) -> int:
     """Return the number by which an ordered queue knows a record's key."""
     return key_of_kind(ORDER, _hash(key))
+
+
+def borrowed_order_keys(key: bytes) -> tuple[int, ...]:
+    """Return the numbers of a key that dead letters borrow. The empty key also stands for none."""
+    return (order_key(key),) if key else (order_key(key), key_of_kind(ORDER, _NO_KEY))
+
+
+def held_keys(paused: Mapping[int, bytes], borrowed: Mapping[int, bytes]) -> Mapping[int, bytes]:
+    """Return all keys whose messages are not leased (rules Q25 and Q28), without copying them."""
+    if not borrowed:
+        return paused
+    keyless = dict.fromkeys(borrowed_order_keys(b""), b"") if order_key(b"") in borrowed else {}
+    return ChainMap(keyless, paused, borrowed)  # type: ignore[arg-type] # it is never changed
 
 
 def own_key(offset: int) -> int:
