@@ -258,7 +258,7 @@ class QueueReruns(QueueContents):
             key.topic,
             partitions=(key.partition,),
             start=start,
-            stop="end",
+            stop=end,
             on_bad_record="deliver",
         ) as consumer:
             async for batch in consumer.batches():

@@ -44,7 +44,6 @@ from millpond.admin.queue_contents._task_queues import check_job_order
 from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.selections import Selection
@@ -329,20 +328,18 @@ class ScanAdmin(QueueContents):
             key.topic,
             partitions=(key.partition,),
             start=start,
-            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
+            stop=end,
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
             async for record in consumer:
-                if record.offset < end and (only is None or record.offset in only):
+                if only is None or record.offset in only:
                     found.append(with_epoch(record, consumer._position_epoch(key)))  # noqa: SLF001 - applications need no epochs
                     room -= len(record.value or b"") + len(record.key or b"")
                     room -= sum(len(value) for _, value in record.headers.multi_items())
-                elif record.offset < end and time.monotonic() > until:
+                elif time.monotonic() > until:
                     # Unwanted records have used up the time.
                     return found, record.offset
-                if record.offset + 1 >= end:
-                    break
                 if room <= 0:
                     return found, record.offset + 1
         return found, end

@@ -7,7 +7,6 @@ state, dead letters and schedules.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
@@ -39,7 +38,6 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownGroup,
 )
-from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import rate_topics_of
 from millpond.wire.records.record import TopicPartition
 
@@ -352,20 +350,16 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             partition.topic,
             partitions=(partition.partition,),
             start=start,
-            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
+            stop=end,
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
             async for batch in consumer.batches():
                 if deadline.expired(self._connection.loop.time()):
                     raise OperationTimeout(what="searching for the key", timeout=deadline.timeout)
-                count = bisect_left(batch.offsets, end)  # later offsets were searched by the step before
-                keys = batch.keys[:count]
-                if key in keys:
-                    at = count - 1 - keys[::-1].index(key)
+                if key in (keys := batch.keys):
+                    at = len(keys) - 1 - keys[::-1].index(key)
                     (found,) = batch.slice(at, at + 1).records()
-                if batch.next_offset >= end:
-                    break
         return found
 
     # --- consumer groups --------------------------------------------------------------------------------

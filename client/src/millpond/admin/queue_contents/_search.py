@@ -263,7 +263,7 @@ class QueueSearch(QueueTopics):
             key.topic,
             partitions=(key.partition,),
             start=offsets[0],
-            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
+            stop=offsets[-1] + 1,
             buffer_bytes=BUFFER_BYTES,
             isolation=isolation,
             on_gap="warn",
