@@ -1,12 +1,13 @@
 """What the console says about an app's jobs is about those jobs."""
 
+import re
 from contextlib import closing
 
 import pytest
 from playwright.sync_api import expect
 
 from millpond.tasks import App, current
-from tests.integration.console.looking import button, is_whole, rows
+from tests.integration.console.looking import button, is_whole, link, rows, search
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -90,3 +91,34 @@ def test_a_message_is_offered_only_to_a_job_that_has_asked_for_one(console, app)
     page = console.open(f"/tasks/{app.name}/{job.id}")
     expect(button(page, "Cancel job")).to_be_visible()
     expect(button(page, "Send message")).to_have_count(0)
+
+
+def test_the_counts_of_the_states_follow_the_filters(console, app):
+    @app.task(name="mail")
+    def mail(customer: str) -> None: ...
+
+    for customer in ("anna", "anna", "ben"):
+        mail.enqueue(customer)
+    mail.using(delay=3600).enqueue("ben")
+    page = console.open(f"/tasks/{app.name}")
+    states = page.get_by_role("navigation", name="States")
+    counts = states.get_by_role("link").filter(has_text=re.compile("[1-9]"))
+    expect(counts).to_have_text(["Delayed 1", "Queued 3"])
+    search(page, "anna")
+    expect(counts).to_have_text(["Queued 2"])
+    page.goto(f"/#/tasks/{app.name}?field=customer%3Dben")
+    expect(counts).to_have_text(["Delayed 1", "Queued 1"])
+
+
+def test_the_overview_leads_to_paused_order_values(console, gateway, app):
+    @app.task(name="book", order="{account}", on_failed="pause", retries=0)
+    def book(account: str) -> None:
+        raise KeyError(account)
+
+    with working(app):
+        job = book.enqueue("ann")
+        block_until(lambda: job.info().state == "failed")
+    gateway.ok("POST", f"/v1/apps/{app.name}/pause?order=bob")
+    page = console.open(f"/?attention=all&problems.q={app.name}")
+    link(page, f"App {app.name} has 2 paused order values.").click()
+    expect(rows(page)).to_contain_text(["ann", "bob"])

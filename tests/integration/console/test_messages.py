@@ -127,3 +127,31 @@ def test_an_offline_partition_leaves_the_messages_and_the_lag_of_the_others_read
         gateway.ok("POST", "/v1/topics/orders/messages", [{"value": "new", "partition": lost}])
         later = gateway.ok("GET", f"{path}&after={first['tail']}&wait=20")
         assert ([each["value"] for each in later["messages"]], later["complete"]) == (["new"], True)
+
+
+def test_the_messages_before_an_open_transaction_are_shown(console, gateway, client, name):
+    topic = gateway.topic()
+    path = f"/v1/topics/{topic}/messages"
+    gateway.ok("POST", path, [{"value": "before"}])
+    with client.producer(transactional_id=name, transaction_timeout=900) as producer:
+        with producer.transaction():
+            producer.send(topic, b"inside")
+            gateway.ok("POST", path, [{"value": "behind"}])
+            page = console.open(f"/topics/{topic}")
+            expect(cells(page, "Value")).to_have_text(["before"])
+        block_until(lambda: len(gateway.ok("GET", path)["messages"]) == 3)
+    button(page, "Search").click()
+    expect(cells(page, "Value")).to_have_text(["behind", "inside", "before"])
+
+
+def test_a_download_omits_what_has_arrived_since_the_search(console, gateway):
+    topic = gateway.topic()
+    path, found = f"/v1/topics/{topic}/messages", [f"found {number}" for number in range(60)]
+    gateway.ok("POST", path, [{"value": text} for text in found])
+    page = console.open(f"/topics/{topic}?text=found")
+    expect(rows(page)).to_have_count(50)
+    gateway.ok("POST", path, [{"value": "found later"}])
+    assert [json.loads(line)["value"] for line in download(page, "JSON")] == found[::-1]
+    button(page, "Next").click()
+    expect(rows(page)).to_have_count(10)
+    assert [row["value"] for row in csv.DictReader(download(page, "CSV"))] == found[::-1]

@@ -94,6 +94,21 @@ def test_a_broker_that_is_down_needs_attention(console):
         page.close()
 
 
+def test_the_overview_counts_the_affected_topics_that_it_does_not_name(console):
+    console.expect_refusal(503)
+    with LocalCluster(2, voters=1) as cluster, running(cluster.bootstrap) as gateway:
+        for number in range(13):
+            gateway.ok("POST", "/v1/topics", {"name": f"orders-{number}", "partitions": 1, "replicas": 2})
+        cluster.kill(1)
+        page = console.open("/", gateway=gateway)
+        affected = page.locator("p", has_text="Affected topics")
+        expect(affected.get_by_role("link")).to_have_count(10)
+        count = gateway.ok("GET", "/v1/cluster/state")["degraded_topic_count"]
+        assert count >= 13, "internal topics count too"
+        expect(affected).to_contain_text(f" and {count - 10} more")
+        page.close()
+
+
 def test_the_overview_says_how_many_brokers_can_fail_and_what_raises_that(console):
     with LocalCluster(3, voters=1) as cluster, running(cluster.bootstrap) as gateway:
         gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 3, "replicas": 1})

@@ -87,3 +87,18 @@ def test_a_reader_cannot_cancel(console, with_schedules):
     page = console.open(f"/scheduled?scheduled.q={with_schedules}", token=console.token(*READER))
     expect(rows(page)).to_have_count(3)
     expect(changing_buttons(page)).to_have_count(0)
+
+
+def test_a_message_that_has_replaced_the_shown_one_is_not_cancelled(console, gateway, client):
+    console.expect_refusal(404)
+    topic = gateway.topic()
+    path, message = f"/v1/topics/{topic}/messages", {"id": "payout", "delay": 3600}
+    gateway.ok("POST", path, message | {"value": "10 euros"})
+    page = console.open(f"/scheduled?topic={topic}")
+    button(rows(page), "Cancel").click()
+    expect(dialog(page)).to_contain_text("10 euros")
+    gateway.ok("POST", path, message | {"value": "99 euros"})
+    button(dialog(page), "Cancel 1 message").click()
+    expect(dialog(page).get_by_role("alert")).to_be_visible()
+    expect(rows(page)).to_contain_text("99 euros")
+    assert [each.id for each in client.admin.list_scheduled(topic)] == ["payout"]

@@ -70,3 +70,15 @@ def test_a_new_topic_takes_its_retention_in_the_same_way(console, client, name):
     button(dialog(page), "Create").click()
     expect(page.get_by_role("heading", level=1)).to_have_text(name)
     assert client.admin.describe_topic(name).config["retention_ms"] == str(14 * 86_400_000)
+
+
+def test_settings_are_listed_without_rounding(console, gateway, name):
+    config = {"retention_ms": str(252 * 3_600_000), "retention_bytes": "500000000"}
+    gateway.ok("POST", "/v1/topics", {"name": name, "config": config})
+    gateway.ok("POST", "/v1/queues", {"topic": name, "group": "g", "lease": 630.5, "retries": [0, 90]})
+    page = console.open(f"/topics/{name}?tab=settings")
+    expect(rows(page, "retention_ms changed")).to_contain_text("10 d 12 h")
+    expect(rows(page, "retention_bytes changed")).to_contain_text("500 MB")
+    page.goto(f"/#/queues/{name}/g")
+    expect(page.locator("dt:text-is('Lease') + dd")).to_have_text("10 min 30 s 500 ms")
+    expect(page.locator("dt:text-is('Retry delays') + dd")).to_have_text("0 s, 1 min 30 s")

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from millpond.tasks import App, current
+from millpond.tasks import App, Snooze, current
 from tests.integration.console.looking import (
     FOREIGN,
     LONG,
@@ -309,7 +309,7 @@ def test_jobs_that_await_a_retry_are_retried_now_singly_or_by_queue(console, clu
         until("done", third)
 
 
-def test_a_blocked_job_leads_to_its_blocker_and_its_value_is_resumed_and_paused(console, cluster):
+def test_a_blocked_job_leads_to_its_blocker_and_its_value_is_released_and_paused(console, cluster):
     name = f"ledger-{uuid.uuid4().hex[:6]}"
     with closing(
         App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
@@ -330,8 +330,8 @@ def test_a_blocked_job_leads_to_its_blocker_and_its_value_is_resumed_and_paused(
             expect(page.locator("main")).to_contain_text("ZeroDivisionError")
             console.check("blocked-job")
             link(page, f"book {first.id}").click()
-            button(page, "Resume order").click()
-            button(dialog(page), "Resume").click()
+            button(page.locator(".page-head"), "Skip job").click()
+            button(dialog(page), "Skip job").click()
             until("done", second)
 
             page = console.open(f"/tasks/{name}?tab=paused")
@@ -340,3 +340,55 @@ def test_a_blocked_job_leads_to_its_blocker_and_its_value_is_resumed_and_paused(
             button(dialog(page), "Pause").click()
             expect(rows(page)).to_contain_text(["bob"])
             console.check("paused-orders")
+
+
+def test_resuming_skips_no_job_and_a_skip_affects_only_the_job_that_it_shows(console, cluster, name):
+    console.expect_refusal(404)
+    app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+
+    @app.task(name="book", order="{account}", on_failed="pause", retries=0)
+    def book(account: str, entry: int) -> None:
+        raise KeyError(account, entry)
+
+    with closing(app), working(app):
+        first, second, third = (book.enqueue("ann", entry) for entry in range(3))
+        until("failed", first)
+        one, other = console.open(f"/tasks/{name}/{third.id}"), console.open(f"/tasks/{name}?tab=paused")
+        button(one, "Resume order").click()
+        expect(one.locator(".toast")).to_contain_text("still holds")
+        for page in (one, other):
+            button(page, "Skip job").click()
+            expect(dialog(page)).to_contain_text(first.id)
+        button(dialog(one), "Skip job").click()
+        until("failed", second)
+        button(dialog(other), "Skip job").click()
+        expect(dialog(other).get_by_role("alert")).to_be_visible()
+        expect(rows(other)).to_contain_text([second.id])
+        assert third.info().state == "scheduled"
+
+
+def test_retry_now_ends_a_snooze_but_fails_while_the_order_value_is_paused(console, cluster, gateway, name):
+    console.expect_refusal(400)
+    app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+    outcomes = [Snooze(3600), ConnectionError()]
+
+    @app.task(name="sync", order="{account}", retries=[3600])
+    def sync(account: str) -> None:
+        if outcomes:
+            raise outcomes.pop(0)
+
+    with closing(app), working(app):
+        job, delayed = sync.enqueue("ann"), sync.using(delay=3600).enqueue("bob")
+        block_until(lambda: job.info().waits_for == "time")
+        assert gateway.ok("GET", f"/v1/apps/{name}/jobs/{delayed.id}/message")["id"] is None
+        page = console.open(f"/tasks/{name}/{job.id}")
+        button(page, "Retry now").click()
+        block_until(lambda: job.info().waits_for == "retry")
+        button(page, "Pause order").click()
+        expect(button(page, "Resume order")).to_be_visible()
+        button(page, "Retry now").click()
+        expect(page.locator(".toast", has_text="Retry now failed")).to_contain_text("paused")
+        button(page, "Resume order").click()
+        expect(button(page, "Pause order")).to_be_visible()
+        button(page, "Retry now").click()
+        until("done", job)

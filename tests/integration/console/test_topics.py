@@ -189,8 +189,9 @@ def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
 def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, gateway):
     topic = gateway.topic()
     formulas = ("=1+1", " @x", "-1+2", "+A1", "\t=1")
-    texts = ("19.90", "-5", "-1.5e3", "007", "a;-b", 'Mü,"x"', "Jan 5", "list:\n- one\n= two")
-    keys = {key: f"'{key}" for key in formulas} | {key: key for key in texts}
+    texts = ("19.90", "-5", "-1.5e3", "007", "a;-b", 'Mü,"x"', "Jan 5", "list:\n- one\n- two")
+    inner = {"a;=1+1;": "a;'=1+1;", 'a; "=A1': "a;' \"=A1", "a\n@SUM(A1)": "a\n'@SUM(A1)", "a;-1+": "a;'-1+"}
+    keys = {key: f"'{key}" for key in formulas} | {key: key for key in texts} | inner
     sent = [{"key": key, "value": json.dumps({"user": {"name": "Müller"}})} for key in keys]
     more = [{"value": {"user": {"name": name}}} for name in ("Müller", "Maier") for _ in range(60)]
     gateway.ok("POST", f"/v1/topics/{topic}/messages", sent + more)

@@ -7,7 +7,7 @@ and serves the findings as `/v1/attention`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -24,13 +24,15 @@ from millpond.admin.activity import (
     duration_in_words,
     explain_refusal,
 )
-from millpond.tasks import app_in, app_of_queue
+from millpond.tasks import PausedOrder, app_in, app_of_queue
 from millpond_gateway.http.refused_jobs import RefusedJobs
 
 LATE_SECONDS: Final = 60.0
 """An overdue scheduled message is reported, and a backlog without workers is critical, after this long."""
 ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
+ORDERS_MAX: Final = 100
+"""How many paused order values of an app are counted."""
 _MILD_HEALTH_PROBLEMS: Final = (
     "disk_low",
     "duplicate_broker",
@@ -71,6 +73,7 @@ Kind = Literal[
     "group_stuck",
     "keys_blocked",
     "keys_paused",
+    "orders_paused",
     "queue_paused",
     "group_paused",
     "queue_slow",
@@ -140,6 +143,14 @@ def finding_of_refused(refused: RefusedJobs) -> Finding:
     app, topic, task, count, why = refused
     text = f"The workers of app {app} do not take jobs of the task {task}."
     return Finding("jobs_refused", "warning", text, why, count, topic=topic, group=topic, app=app)
+
+
+def finding_of_paused_orders(app: str, paused: Sequence[PausedOrder]) -> Finding:
+    """Return the finding for an app's paused order values, of which `paused` has up to `ORDERS_MAX`."""
+    amount = ("at least " if len(paused) == ORDERS_MAX else "") + _counted(len(paused), "paused order value")
+    failed = sum(each.failed_job is not None for each in paused)
+    cause = f"A failed job holds {failed:,} of them." if failed else ""
+    return Finding("orders_paused", "warning", f"App {app} has {amount}.", cause, len(paused), app=app)
 
 
 def findings_of_bound_queues(depths: Mapping[str, int | None], figures: Figures) -> Iterator[Finding]:
@@ -396,9 +407,9 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
         yield finding("queue_full", "critical", text, "", queue.waiting)
     if queue.has_stuck_keys:
         text = f"{name} has {_counted(queue.blocked_keys, 'blocked key')}."
-        yield finding("keys_blocked", "warning", text, age, queue.blocked_keys)
+        yield finding("keys_blocked", "warning", text, "", queue.blocked_keys)  # `age` may be another key's
     if count := queue.paused_keys:
-        yield finding("keys_paused", "warning", f"{name} has {_counted(count, 'paused key')}.", age, count)
+        yield finding("keys_paused", "warning", f"{name} has {_counted(count, 'paused key')}.", "", count)
     if queue.paused:
         yield finding("queue_paused", "warning", f"{name} is paused.", age, backlog)
     elif not (queue.workers or queue.leased):  # HTTP callers lease messages too, but do not count as workers

@@ -58,6 +58,7 @@ class ClusterState(msgspec.Struct, kw_only=True):
     under_replicated: int
     offline: int
     degraded_topics: Annotated[list[str], msgspec.Meta(description="Up to ten, with offline ones first.")]
+    degraded_topic_count: int
     tolerance: Annotated[
         FaultTolerance | None,
         msgspec.Meta(description="Null unless `current`. Its lists name up to ten topics."),
@@ -163,6 +164,7 @@ async def describe_state(gateway: Gateway, _call: HttpCall) -> ClusterState:
         under_replicated=len(degraded) - leaders[None],
         offline=leaders[None],
         degraded_topics=list(dict.fromkeys(name for _, _, name in degraded))[:TOPICS_MAX],
+        degraded_topic_count=len({name for _, _, name in degraded}),
         tolerance=_tolerance_of(view) if is_current else None,
     )
 

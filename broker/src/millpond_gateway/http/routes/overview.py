@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import msgspec
 
 from millpond import mirror
@@ -21,6 +23,7 @@ from millpond_gateway.http.causes import add_causes
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
+from millpond_gateway.http.paused_orders import find_paused_orders
 from millpond_gateway.http.refused_jobs import find_refused_jobs
 from millpond_gateway.shared.rejections import recent_rejections
 
@@ -98,7 +101,9 @@ async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     figures = await admin.measure()
     client = await gateway.cluster.client()
     refused = await find_refused_jobs(client, figures)
-    found = [*findings(status, figures), *map(finding_of_refused, refused)]
+    paused, is_complete = await find_paused_orders(client, figures)
+    figures = replace(figures, complete=figures.complete and is_complete)
+    found = [*findings(status, figures), *map(finding_of_refused, refused), *paused]
     found += findings_of_bound_queues(await bound_queue_depths(client, figures), figures)
     found += findings_of_devices(await recent_rejections(client))
     await add_causes(admin, found)

@@ -11,6 +11,9 @@ const STEP_ROWS = 1000;
 
 // A spreadsheet runs a cell that begins like a formula. An apostrophe keeps it as text.
 const FORMULA = /^(?![+-][\d.]+(e[+-]?\d+)?$)\s*[=+\-@＝＋－＠]/i;
+// Where the list separator is a semicolon, it ignores our quotes, and begins a cell after each semicolon or line break.
+// A sign before plain words, as in a list, can compute nothing.
+const INNER_FORMULA = /([;\r\n])(?=(?:[^\S\r\n]|")*(?:[=＝]|[+\-@＋－＠](?![\p{L}\p{N} .,]*(?:[;\r\n]|$))))/gu;
 
 // `value` is users' data, unless it is a Date or a number of our own.
 function cellOf(value, isNumber) {
@@ -18,7 +21,7 @@ function cellOf(value, isNumber) {
   if (value instanceof Date) return value.toJSON() ?? "";
   if (isNumber) return String(value);
   const text = textOf(value);
-  return `"${FORMULA.test(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
+  return `"${FORMULA.test(text) ? "'" : ""}${text.replace(INNER_FORMULA, "$1'").replaceAll('"', '""')}"`;
 }
 
 // Without the byte order mark, Excel does not read UTF-8.
@@ -31,10 +34,16 @@ const FORMATS = {
   jsonl: { label: "JSON", head: () => "", line: (row) => `${JSON.stringify(row)}\n` },
 };
 
-async function collect({ path, query, items, fields }, format, signal, progress) {
+// Continues the search whose `first` page was shown. A new search would also find what has arrived since.
+async function* responsesOf({ path, query, first }, signal) {
+  yield* first?.answers ?? [];
+  if (!first || first.next) yield* steps("GET", path, { query: { ...query, after: first?.next, limit: STEP_ROWS }, signal });
+}
+
+async function collect({ items, fields, ...search }, format, signal, progress) {
   const lines = [];
   let [characters, complete] = [0, true];
-  for await (const step of steps("GET", path, { query: { ...query, limit: STEP_ROWS }, signal })) {
+  for await (const step of responsesOf(search, signal)) {
     for (const row of step[items]) {
       if (lines.length === ROWS_MAX || characters > CHARACTERS_MAX) return { lines, flaw: `Only the first ${plural(lines.length, "row")} were downloaded. Narrow the search.` };
       lines.push(format.line(row, fields));

@@ -27,9 +27,22 @@ const inUnits = (units) => orDash((number) => {
   return `${TENTHS.format(rounded(number / size))} ${unit}`;
 });
 
-export const bytes = inUnits(["B", "KiB", "MiB", "GiB", "TiB"].map((unit, power) => [1024 ** power, unit]));
-const span = inUnits([[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
+const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"].map((unit, power) => [1024 ** power, unit]);
+export const bytes = inUnits(SIZES);
+const TIMES = [[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]];
+const span = inUnits(TIMES);
 export const duration = (seconds) => (seconds === 0 ? "0 s" : span(seconds));
+
+// Settings are not rounded, unlike measurements.
+export const exactDuration = orDash((seconds) => {
+  const lengths = TIMES.map(([size]) => 1000 * size);
+  const amounts = lengths.map((length, at) => Math.floor((Math.round(1000 * seconds) % (lengths[at + 1] ?? Infinity)) / length));
+  return amounts.flatMap((amount, at) => (amount ? `${count(amount)} ${TIMES[at][1]}` : [])).reverse().join(" ") || "0 s";
+});
+export function exactBytes(number) {
+  const [size, unit] = SIZES.flatMap(([each, name], power) => [[1000 ** power, name.replace("i", "")], [each, name]]).findLast(([each]) => number >= each && number % each === 0) ?? SIZES[0];
+  return `${count(number / size)} ${unit}`;
+}
 
 export function relativeTime(date) {
   const seconds = Math.ceil((date - Date.now()) / 1000);

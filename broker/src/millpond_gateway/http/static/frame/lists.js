@@ -6,7 +6,7 @@ import { api, rowsOf } from "./api.js";
 import { Download } from "./download.js";
 import { count } from "./format.js";
 import { Icon } from "./icons.js";
-import { Fragment, html, useEffect, useLayoutEffect, useRef, useState } from "./libraries.js";
+import { Fragment, html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./libraries.js";
 import { Loaded, REFRESH_MS, secondsOf, useLoad } from "./loading.js";
 import { Empty, Notice, Spinner } from "./parts.js";
 
@@ -142,13 +142,13 @@ export function List({ name, rows, columns, text, empty, tools, ...table }) {
 
 // Asks for steps until a page is full, the list ends, the bound is reached or `isStopped()`.
 async function loadPage({ path, query, items, signal, seconds, show, isStopped }) {
-  let page = { rows: [], steps: 0, scanned: 0, next: query.after };
+  let page = { rows: [], answers: [], scanned: 0, next: query.after };
   do {
     const answer = await api("GET", path, { query: { ...query, after: page.next, limit: PAGE_ROWS - page.rows.length }, signal, seconds });
     const scanned = page.scanned + (answer.scanned ?? 0);
-    page = { rows: [...page.rows, ...rowsOf(answer, items)], steps: page.steps + 1, scanned, next: answer.next, answer };
+    page = { rows: [...page.rows, ...rowsOf(answer, items)], answers: [...page.answers, answer], scanned, next: answer.next, answer };
     show(page);
-  } while (page.next && page.rows.length < PAGE_ROWS && page.steps < STEPS_MAX && !isStopped());
+  } while (page.next && page.rows.length < PAGE_ROWS && page.answers.length < STEPS_MAX && !isStopped());
   return page;
 }
 
@@ -171,9 +171,11 @@ export function PagedList({
       return loadPage({ path, query: asked, items, signal, seconds: secondsOf({ isLive }), show, isStopped: () => isStopped.current });
     },
     [path, JSON.stringify(asked)],
-    { isLive, every: (page) => (page.steps > 1 || isStopped.current ? 0 : every ?? REFRESH_MS) }, // a long search is not repeated unasked
+    { isLive, every: (page) => (page.answers.length > 1 || isStopped.current ? 0 : every ?? REFRESH_MS) }, // a long search is not repeated unasked
   );
   const { data: page, loading } = result;
+  const search = useMemo(() => ({ path, query: asked, items }), [path, JSON.stringify({ ...asked, after: null })]);
+  if (!after) search.first = page;
   const turnTo = (to = {}) => setQuery({ [`${name}.after`]: to.after, [`${name}.skipped`]: to.skipped || null });
   const next = () => {
     earlier.current.set(page.next, { after, skipped });
@@ -200,7 +202,7 @@ export function PagedList({
         <//>`}
       <//>
       <${Pager} skipped=${skipped} shown=${page?.rows.length} note=${!loading && searched}
-        tools=${download && html`<${Download} ...${download} path=${path} query=${{ ...asked, after: null }} items=${items} />`}
+        tools=${download && html`<${Download} ...${download} ...${search} />`}
         total=${given ?? (page?.answer.scanned === undefined ? page?.answer.total : null)}
         previous=${Boolean(after) && (() => turnTo(earlier.current.get(after)))} previousLabel=${after && !earlier.current.has(after) ? "First" : undefined}
         next=${Boolean(page?.next) && !loading && next} nextLabel=${isShort && !loading ? "Continue search" : undefined} />

@@ -1,6 +1,6 @@
 // Who may do what: the user's own rights, and the cluster's rules, roles, quotas, tokens, users and issuers.
 import {
-  Action, api, Badge, bytes, Card, count, Dialog, duration, Facts, Field, html, List, Loaded, Meter, Notice, Page, PagedList, Tabs, Time,
+  Action, api, Badge, bytes, Card, count, Dialog, duration, exactBytes, Facts, Field, html, List, Loaded, Meter, Notice, Page, PagedList, Tabs, Time,
   toast, useData, useQuery, useRights, useTab,
 } from "../frame/index.js";
 import { State } from "./states.js";
@@ -70,9 +70,9 @@ function Check() {
   <//>`;
 }
 
-function amountOf(quota, field) {
-  if (quota.limit.endsWith("_rate")) return `${bytes(quota[field])}/s`;
-  return (quota.limit === "stored_bytes" ? bytes : count)(quota[field]);
+function amountOf(quota, field, size) {
+  if (quota.limit.endsWith("_rate")) return `${size(quota[field])}/s`;
+  return (quota.limit === "stored_bytes" ? size : count)(quota[field]);
 }
 
 const listOf = (items, empty, rowKey, columns) => () =>
@@ -84,7 +84,7 @@ const Members = listOf("members", "There are no roles or tenants.", (row) => `${
 const Quotas = listOf("quotas", "There are no quotas.", (row) => `${row.subject} ${row.limit}`, [
   name("Subject", "subject"),
   { label: "Limit", cell: (row) => row.limit },
-  { label: "Used", number: true, cell: (row) => `${amountOf(row, "used")} of ${amountOf(row, "maximum")}` },
+  { label: "Used", number: true, cell: (row) => `${amountOf(row, "used", bytes)} of ${amountOf(row, "maximum", exactBytes)}` },
   { label: "Usage", cell: (row) => html`<${Meter} value=${Math.min(1, row.used / row.maximum)} label="Used" />` },
   { label: "Throttled for", number: true, cell: (row) => duration(row.throttled_seconds || null) },
 ]);

@@ -1,6 +1,6 @@
 // One app of millpond.tasks: its jobs, failures, queues, workers, declared tasks and latencies.
 import {
-  Action, api, atLeast, Badge, count, duration, go, href, html, Incomplete, List, Loaded, Page, REFRESH_MS, Tabs, url, useData, useLoad, useRights, useTab,
+  Action, api, atLeast, Badge, count, duration, exactDuration, go, href, html, Incomplete, List, Loaded, Page, REFRESH_MS, Tabs, url, useData, useLoad, useRights, useTab,
   wholeList,
 } from "../frame/index.js";
 import { Failures } from "./failures.js";
@@ -19,9 +19,9 @@ async function load(app, signal) {
   return { tasks, complete, queues: queues.map((queue) => ({ ...queue, name: queue.topic.slice(`tasks.${app}.queue-`.length).replace(/\.task-(.*)/, " (task $1)") })) };
 }
 
-function AppQueues({ app, queues }) {
+function AppQueues({ app, queues, pausedOrders }) {
   const may = useRights();
-  const buttons = (row) => html`<span class="actions"><${RetryNow} queue=${row} noun="job" small /><${Pause} queue=${row} small /></span>`;
+  const buttons = (row) => html`<span class="actions"><${RetryNow} queue=${{ ...row, paused_keys: pausedOrders }} noun="job" small /><${Pause} queue=${row} small /></span>`;
   const columns = [
     { label: "Queue", wide: true, cell: (row) => html`<a href=${href(["tasks", app], { tab: "jobs", queue: row.name.split(" ")[0] })}>${row.name}</a>` },
     ...queueColumns(),
@@ -50,8 +50,8 @@ function DeclaredTasks({ app, tasks }) {
     { label: "Parameters", wide: true, cell: (task) => html`<code>${task.parameters.map(parameter).join(", ")}</code>` },
     { label: "Queue", cell: (task) => task.queue, sort: (task) => task.queue },
     { label: "Priority", cell: (task) => task.priority },
-    { label: "Schedule", cell: (task) => (task.cron ? `${task.cron} (${task.timezone})` : task.every && `every ${duration(task.every)}`) },
-    { label: "Retention", number: true, cell: (task) => duration(task.keep) },
+    { label: "Schedule", cell: (task) => (task.cron ? `${task.cron} (${task.timezone})` : task.every && `every ${exactDuration(task.every)}`) },
+    { label: "Retention", number: true, cell: (task) => exactDuration(task.keep) },
     tasks.some(isPeriodic) && { label: "", cell: (task) => isPeriodic(task) && html`<${RunNow} app=${app} task=${task} />` },
   ].filter(Boolean);
   return html`<${List} name="tasks" rows=${tasks} columns=${columns} rowKey=${(task) => task.name} text=${(task) => `${task.name} ${task.queue}`}
@@ -77,7 +77,7 @@ function Latency({ app }) {
 function Tab({ app, tasks, queues, paused }) {
   const tab = useTab("jobs");
   const allowed = useMayChange(app)();
-  if (tab === "queues") return html`<${AppQueues} app=${app} queues=${queues} />`;
+  if (tab === "queues") return html`<${AppQueues} app=${app} queues=${queues} pausedOrders=${paused.data?.orders.length} />`;
   if (tab === "paused") return html`<${PausedOrders} app=${app} paused=${paused} />`;
   if (tab === "workers") return html`<${Workers} queues=${queues} />`;
   if (tab === "latency") return html`<${Latency} app=${app} />`;

@@ -83,7 +83,7 @@ function Tolerance({ tolerance: { writes, records, weaknesses } }) {
 // `result` is that of /v1/cluster/state, `load` that of `useBrokerLoad`, and `outages` that of `outagesIn`.
 export function Cluster({ result, load: { loadOf, silent }, outages }) {
   return html`
-    <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics, tolerance }) => {
+    <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics, degraded_topic_count, tolerance }) => {
       const running = brokers.filter((broker) => broker.state === "running").length;
       const links = degraded_topics.map((name, at) => html`${at > 0 && ", "}<a href=${href(["topics", name], { tab: "partitions" })}>${name}</a>`);
       return html`
@@ -101,7 +101,7 @@ export function Cluster({ result, load: { loadOf, silent }, outages }) {
             <${Broker} key=${broker.id} broker=${broker} isController=${broker.id === controller} isCurrent=${current && !result.error}
               load=${loadOf(broker.id)} silence=${silent[broker.id]} outage=${outages.find((event) => event.broker === broker.id)} />`)}
         </div>
-        ${links.length > 0 && html`<p class="quiet">Affected topics: ${links}</p>`}`;
+        ${links.length > 0 && html`<p class="quiet">Affected topics: ${links}${degraded_topic_count > links.length && ` and ${count(degraded_topic_count - links.length)} more`}</p>`}`;
     }}<//>`;
 }
 

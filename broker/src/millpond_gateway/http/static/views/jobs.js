@@ -1,9 +1,8 @@
 // The jobs of an app: a list for each state, and the buttons for one job or for a filter.
 import {
-  Action, api, asJson, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
+  Action, api, asJson, atLeast, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, steps, Time, url, useData, useLoad, useQuery, useRights,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
-import { retryNow } from "./reruns.js";
 import { State, stateOf } from "./states.js";
 
 // What can be done with a job in each state.
@@ -19,6 +18,7 @@ const LISTS = {
   ...Object.fromEntries(Object.keys(ACTIONS).filter((state) => state !== "scheduled").map((state) => [state, { state }])),
 };
 const MESSAGES_MAX = 3000; // counting reads messages, so it estimates the rest after this many, and then repeats less often
+const STEPS_MAX = 5; // of a search that counts; after these, its counts are lower bounds
 const FROM_CATALOGS = ["waiting", "done", "cancelled"];
 
 const FIELDS = [
@@ -45,22 +45,23 @@ function Cancel({ app, job, close }) {
   <//>`;
 }
 
-// Renders only for a job that waits out the delay after a failed attempt.
+// Renders only for a job that waits out a retry delay or a snooze. Unlike a delayed job, a snoozed one has a message in its queue.
 export function RetryJobNow({ app, job, ...button }) {
-  const allowed = useMayChange(app)(job.queue) && job.state === "retrying" && job.errors.length > 0 && job.due_at !== null;
+  const path = url`/v1/apps/${app}/jobs/${job.id}`;
+  const isSnoozed = Boolean(useData(job.waits_for === "time" && !job.is_waiting ? `${path}/message` : null).data?.id);
+  const allowed = useMayChange(app)(job.queue) && job.due_at !== null && (isSnoozed || (job.state === "retrying" && job.errors.length > 0));
   async function run() {
-    const message = await api("GET", url`/v1/apps/${app}/jobs/${job.id}/message`);
-    const isRetried = message.id !== null && (await retryNow(message)).count > 0; // without an ID, it would retry the whole queue
-    if (!isRetried) throw new Error("The job is not waiting for a retry delay.");
+    if ((await api("GET", path)).state !== job.state) throw new Error("The job is not waiting for a retry delay."); // it may have been cancelled
+    return api("POST", `${path}/retry`);
   }
-  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${run} done="Retrying the job." />`;
+  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${run} done=${({ why }) => why || "Retrying the job."} />`;
 }
 
 export function JobActions({ app, job, small }) {
   const allowed = useMayChange(app)(job.queue);
   const offers = (action) => allowed && ACTIONS[job.state].includes(action);
   const send = (action) => () => api("POST", url`/v1/apps/${app}/jobs/${job.id}/${action}`);
-  const done = ({ state }) => `The job is ${state}.`;
+  const done = ({ state, why }) => why || `The job is ${state}.`;
   return html`<span class="actions">
     <${Action} label="Retry" small=${small} allowed=${offers("retry")} run=${send("retry")} done=${done} />
     <${Action} label="Cancel job" small=${small} danger allowed=${offers("cancel")} dialog=${(close) => html`<${Cancel} app=${app} job=${job} close=${close} />`} />
@@ -69,15 +70,29 @@ export function JobActions({ app, job, small }) {
   </span>`;
 }
 
+async function countJobs(app, { queue, task }, signal) {
+  const { complete, waiting, counts: states } = await api("GET", url`/v1/apps/${app}/counts`, { query: { queue, task, limit: MESSAGES_MAX }, signal });
+  const counts = { ...states, waiting, delayed: states.scheduled - waiting };
+  return { isQuick: complete, textOf: (name) => atLeast({ complete: complete || FROM_CATALOGS.includes(name) || !counts[name] }, counts[name]) };
+}
+
+// Only a search can filter by the contents of jobs.
+async function countMatches(app, { "jobs.q": text, ...filter }, signal) {
+  const found = [];
+  for await (const step of steps("GET", url`/v1/apps/${app}/search`, { query: { ...filter, text, limit: 1000 }, signal })) {
+    if (found.push({ states: step.jobs.map(stateOf), next: step.next }) === STEPS_MAX) break;
+  }
+  const states = found.flatMap((step) => step.states);
+  return { isQuick: found.length === 1, textOf: (name) => atLeast({ complete: !found.at(-1).next }, states.filter((state) => state === name).length) };
+}
+
 function States({ app, state, waiting, filter }) {
-  const every = (found) => (found.complete ? 1 : 6) * REFRESH_MS;
-  const counted = useData(url`/v1/apps/${app}/counts`, { queue: filter.queue, task: filter.task, limit: MESSAGES_MAX }, { every }).data;
-  const counts = counted && { ...counted.counts, waiting: counted.waiting, delayed: counted.counts.scheduled - counted.waiting };
-  const isEstimate = (name) => !counted.complete && !FROM_CATALOGS.includes(name) && counts[name] > 0;
+  const load = filter.failure || filter.field || filter["jobs.q"] ? countMatches : countJobs;
+  const counted = useLoad((signal) => load(app, filter, signal), [app, JSON.stringify(filter)], { every: ({ isQuick }) => (isQuick ? 1 : 6) * REFRESH_MS }).data;
   const isCurrent = (list) => list.state === state && (waiting === undefined || list.waiting === waiting);
   return html`<nav class="pills" aria-label="States">${Object.entries(LISTS).map(([name, list]) => html`
     <a href=${href(["tasks", app], { tab: "jobs", ...filter, ...list })} aria-current=${isCurrent(list) ? "true" : undefined}>
-      ${capitalized(name)}${list.state && counts && html` <b>${count(counts[name])}${isEstimate(name) && "+"}</b>`}
+      ${capitalized(name)}${list.state && counted && html` <b>${counted.textOf(name)}</b>`}
     </a>`)}</nav>`;
 }
 

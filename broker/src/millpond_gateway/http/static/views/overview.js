@@ -10,7 +10,7 @@ import { deadIn } from "./queues.js";
 
 const FIRST_ROWS = 5;
 const TABS = { dead_letters: "failures", no_workers: "workers", queue_failing: "waiting", keys_blocked: "blocked", keys_paused: "paused" };
-const APP_TABS = { ...TABS, queue_paused: "queues", queue_at_depth: "queues", queue_slow: "queues" };
+const APP_TABS = { ...TABS, orders_paused: "paused", queue_paused: "queues", queue_at_depth: "queues", queue_slow: "queues" };
 
 // The address at which the cause of an item can be seen.
 function causeOf({ kind, topic, group, app, task, broker }) {
@@ -29,7 +29,7 @@ function Text({ item }) {
   const cause = causeOf(item) ?? (item.effects.length > 0 && causeOf(item.effects[0])); // a sum is worded after its largest part
   return cause ? html`<a href=${cause}>${item.text}</a>` : item.text;
 }
-const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.task, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause, item.kind === "device_rejected" && item.text]);
+const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.app, item.task, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause, item.kind === "device_rejected" && item.text]);
 
 // A broker's text is bounded and ends with its advice, so it is not cut off.
 const Cause = ({ item }) => item.kind === "broker_trouble" ? html`<span class="whole">${item.cause}</span>` : item.cause;

@@ -6,13 +6,16 @@ import { Messages, STATES, stateTiles } from "./queue.js";
 import { Pause } from "./queues.js";
 import { Reruns } from "./reruns.js";
 
-function Skip({ queue: { topic, group }, selection, allowed }) {
+function Skip({ queue: { topic, group }, failed: { id, reason }, allowed }) {
   const confirm = {
     title: "Skip the failed message?",
-    body: html`<p>It is given up, as a dead letter if the queue keeps those. The key is resumed, and its later messages run without it.</p>`,
+    body: html`<p class="reason">${id}: ${reason}</p><p>It is given up, as a dead letter if the queue keeps those. Its key's later messages run without it.</p>`,
   };
-  return html`<${Action} label="Skip and resume" danger allowed=${allowed} confirm=${confirm} done="Key resumed."
-    run=${() => api("POST", url`/v1/queues/${topic}/resume`, { query: { group, ...selection } })} />`;
+  async function run() {
+    const { count } = await api("POST", url`/v1/queues/${topic}/skip`, { query: { group, id } });
+    if (!count) throw new Error("Nothing was changed. This message has been skipped, retried or purged meanwhile.");
+  }
+  return html`<${Action} label="Skip message" danger allowed=${allowed} confirm=${confirm} run=${run} done="Message skipped." />`;
 }
 
 const ERASE_SECONDS = 3600;
@@ -34,11 +37,11 @@ function Erase({ topic, selection, label }) {
 function Actions({ queue, selection, label, isPaused, canPause }) {
   const { topic, group } = queue;
   const allowed = useRights()("administer", "group", group);
-  const needsOperator = !isPaused && queue.blocked.some((each) => each.waits_for === "operator");
+  const failed = queue.blocked.find((each) => each.waits_for === "operator");
   return html`
-    <${Reruns} queue=${queue} selection=${selection} />
-    ${needsOperator && html`<${Skip} queue=${queue} selection=${selection} allowed=${allowed} />`}
-    ${canPause && !needsOperator && html`<${Pause} queue=${{ topic, group, paused: isPaused }} selection=${selection} />`}
+    <${Reruns} queue=${{ ...queue, paused_keys: isPaused }} selection=${selection} />
+    ${failed && html`<${Skip} queue=${queue} failed=${failed} allowed=${allowed} />`}
+    ${canPause && html`<${Pause} queue=${{ topic, group, paused: isPaused }} selection=${selection} />`}
     <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state: "unfinished", ...selection }} action="purge" noun="message" label="Purge key"
       which=${`All unfinished messages with the key “${label}”.`} allowed=${allowed && queue.ready + queue.leased + queue.waiting > 0} />
     <${Erase} topic=${topic} selection=${selection} label=${label} />`;

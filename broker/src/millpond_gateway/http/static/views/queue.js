@@ -1,6 +1,6 @@
 // One work queue: its counts, a list for each state, its failures and its workers.
 import {
-  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs,
+  Card, count, duration, exactDuration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs,
   Time, url, useData, useQuery, useRights, useTab, valueOf,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
@@ -46,13 +46,13 @@ export function Messages({ topic, group, state, total, selection, keyLabel }) {
   const isFiltered = Boolean(text || query.failure || query.field);
   const hasFailed = state === "dead" || state === "waiting";
   const columns = [
-    { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
+    { label: "Message", cell: (row) => html`<div class="narrow"><a href=${href(["queues", topic, group, row.ref])}>${row.id}</a></div>` },
     { label: state === "dead" ? "Dead-lettered" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
-    !selection && { label: "Key", cell: (row) => html`<${KeyLink} topic=${topic} group=${group} value=${row.message.key} />` },
+    !selection && { label: "Key", cell: (row) => html`<div class="narrow"><${KeyLink} topic=${topic} group=${group} value=${row.message.key} /></div>` },
     { label: "Value", wide: true, cell: (row) => html`<${Preview} value=${valueOf(row.message)} />` },
     hasFailed && { label: "Reason", wide: true, cell: (row) => row.reason && html`<${Preview} value=${row.reason} />` },
     hasFailed && { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
-    state === "waiting" && { label: "Next attempt", cell: (row) => (row.due ? html`<${Time} at=${row.due} />` : html`<span class="quiet">waits for ${causeOf(row)}</span>`) },
+    state === "waiting" && { label: "Next attempt", cell: (row) => (row.due ? html`<${Time} at=${row.due} />` : html`<div class="narrow quiet">waits for ${causeOf(row)}</div>`) },
     state === "leased" && { label: "Worker", cell: (row) => html`<span class="short">${row.worker}</span>` },
     allowed && { label: "", cell: (row) => html`<${MessageActions} topic=${topic} filter=${{ group, state, id: row.ref }} which=${row.id} small />` },
   ].filter(Boolean);
@@ -73,16 +73,16 @@ function Settings({ topic, group }) {
   const facts = (queue) => [
     ["Topic", html`<a href=${href(["topics", topic])}>${topic}</a>`],
     ["Group", group],
-    ["Retry delays", queue.retries === null ? "default" : queue.retries.map((each) => duration(each)).join(", ") || "no retries"],
-    ["Lease", duration(queue.lease)],
-    ["Time to live", queue.ttl === null ? "no limit" : duration(queue.ttl)],
+    ["Retry delays", queue.retries === null ? "default" : queue.retries.map(exactDuration).join(", ") || "no retries"],
+    ["Lease", exactDuration(queue.lease)],
+    ["Time to live", queue.ttl === null ? "no limit" : exactDuration(queue.ttl)],
     ["Maximum depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
     ["Maximum depth per key", queue.depth_per_key ? plural(queue.depth_per_key, "message") : null],
     ["Rate limit", queue.rate === null ? "no limit" : `${queue.rate} per second`],
     ["Order", queue.order],
     ["After a permanent failure", queue.order === "none" ? null : queue.on_dead === "pause" ? "pause the key" : "continue with the key"],
     ["Fair scheduling", queue.fair || null],
-    ["Give up after", queue.give_up_after ? duration(queue.give_up_after) : null],
+    ["Give up after", queue.give_up_after ? exactDuration(queue.give_up_after) : null],
     ["Filter", queue.filter ? html`<code>${queue.filter}</code>` : null],
     ["Dead letters", queue.dead_letter ? "retained" : "discarded"],
     ["Webhook", queue.webhook || null],

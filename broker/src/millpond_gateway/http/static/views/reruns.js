@@ -23,13 +23,12 @@ function Replay({ topic, group, selection, close }) {
   <//>`;
 }
 
-// Ends the wait of a queue's messages, or of the one with this `id`.
-export const retryNow = ({ topic, group, id, selection }) => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group, id, ...selection } });
-
-export function RetryNow({ queue: { topic, group, waiting }, id, selection, noun = "message", ...button }) {
+// Ends the delay of a queue's messages, or of the one with this `id`. It ends no pause.
+export function RetryNow({ queue: { topic, group, waiting, paused, paused_keys }, id, selection, noun = "message", ...button }) {
   const allowed = useRights()("administer", "group", group) && waiting > 0;
-  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${() => retryNow({ topic, group, id, selection })}
-    done=${({ count }) => `Retrying ${plural(count, noun)}.`} />`;
+  const held = paused ? "The queue is paused, so nothing runs" : paused_keys && `A paused ${noun === "job" ? "order value" : "key"} runs nothing`;
+  const done = ({ count }) => (held ? `Ended the delay of ${plural(count, noun)}. ${held} until it is resumed.` : `Retrying ${plural(count, noun)}.`);
+  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} done=${done} run=${() => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group, id, ...selection } })} />`;
 }
 
 export function Reruns({ queue, selection }) {

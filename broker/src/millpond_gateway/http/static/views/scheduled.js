@@ -28,9 +28,9 @@ function Contents({ row }) {
 // The list has no values, so each row asks once for its own. The message may have been delivered meanwhile.
 function ValueCell({ row }) {
   const isShown = useRights()("view", "topic", row.topic) && row.size_bytes <= PREVIEW_BYTES_MAX;
-  const asked = useMemo(() => isShown && api("GET", pathOf(row)).catch(() => null), [row.at, row.size_bytes]);
+  const asked = useMemo(() => isShown && api("GET", pathOf(row)).catch(() => null), [row.version]);
   const { data } = useLoad(async () => asked, [asked], { every: 0 });
-  return data ? html`<${Preview} value=${data.value} />` : html`<span class="quiet">${bytes(row.size_bytes)}</span>`;
+  return data?.version === row.version ? html`<${Preview} value=${data.value} />` : html`<span class="quiet">${bytes(row.size_bytes)}</span>`;
 }
 
 function Cancel({ row }) {
@@ -45,7 +45,7 @@ function Cancel({ row }) {
     label: `Cancel 1 ${noun}`,
   };
   return html`<${Action} label="Cancel" small danger allowed=${may("write", "topic", row.topic)} confirm=${confirm}
-    run=${() => api("DELETE", pathOf(row))} done=${`The ${noun} was cancelled.`} />`;
+    run=${() => api("DELETE", pathOf(row), { query: { if_version: row.version } })} done=${`The ${noun} was cancelled.`} />`;
 }
 
 const repeatsOf = ({ cron, timezone }) => (cron ? html`<div class="cause"><code>${cron}</code> ${!cron.startsWith("@every") && html`<span class="quiet">${timezone}</span>`}</div>` : "once");

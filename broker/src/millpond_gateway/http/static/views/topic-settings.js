@@ -1,11 +1,11 @@
 // A topic's settings, those that differ from their defaults first, and the dialog that changes one.
-import { Action, api, Badge, bytes, Dialog, duration, Field, html, List, Loaded, Notice, plural, url, useData, useState } from "../frame/index.js";
+import { Action, api, Badge, Dialog, exactBytes, exactDuration, Field, html, List, Loaded, Notice, plural, url, useData, useState } from "../frame/index.js";
 
 // A number of milliseconds or bytes in words; otherwise "".
 function inWords(name, value) {
   if (value === "-1") return "no limit";
   if (!/^\d+$/.test(value)) return "";
-  return name.includes("_ms") ? duration(value / 1000) : name.includes("bytes") ? bytes(Number(value)) : "";
+  return name.includes("_ms") ? exactDuration(value / 1000) : name.includes("bytes") ? exactBytes(Number(value)) : "";
 }
 
 const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
