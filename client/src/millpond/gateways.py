@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from millpond._core.admin.queue_settings import QUEUE_SETTINGS
@@ -26,7 +28,7 @@ from millpond._jobs.status import JobInfo, State, View
 from millpond._platform.memory_budget import Borrower, MemoryBudget
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection.authorization import NoToken, SharedToken
 from millpond._transport.connection.tls import ClientTls, tls_files
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
@@ -49,7 +51,6 @@ from millpond._transport.gateways.transactions import (
 )
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.producer.expiry import expiring
-from millpond.admin._deletions import count_deleted, count_from
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
 from millpond.group_consumer import GroupConsumer
@@ -224,6 +225,45 @@ async def find_topic(client: Client, name: str, timeout: Duration | None = None)
     """Return a topic, asking the cluster if the client does not know it yet. Raises UnknownTopic."""
     connection = client.connection
     return await connection.topic(name, connection.deadline(timeout))
+
+
+async def count_from(client: Client, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+    """Return how many records each partition has from an offset on. This is the lag of a reader there."""
+    questions = [
+        OffsetQuestion(await find_topic(client, key.topic), key.partition, next_offset=at, uncommitted=True)
+        for key, at in offsets.items()
+    ]
+    logs = await list_offsets(client.connection, questions, client.connection.deadline(None))
+    return {key: log.waiting_records or 0 for key, log in logs.items()}
+
+
+async def count_deleted(client: Client, name: str, key: str, value: str) -> int | None:
+    """Return an upper bound of the records that a topic keeps now, and would not keep with this value. None
+    if that is unknown.
+    """
+    before = (await find_topic(client, name)).config
+    if key == "cleanup_policy":
+        is_stricter = value not in ("delete", before[key]) and before[key] != "both"
+    else:
+        is_limit = (
+            key in ("retention_ms", "retention_bytes")
+            and value != "-1"
+            and before["cleanup_policy"] != "compact"
+        )
+        is_stricter = is_limit and not 0 <= int(before[key]) <= int(value)
+    if not is_stricter:
+        return 0
+    topic = await client.admin.describe_topic(name)
+    logs = [*chain(topic.partitions, *topic.priority_partitions.values())]
+    if any(log.messages is None for log in logs):
+        return None
+    count = sum(
+        log.messages or 0 for log in logs if key != "retention_bytes" or (log.size_bytes or 0) > int(value)
+    )
+    if key == "retention_ms":
+        kept_from = await client.admin.list_offsets(name, at=max(0, round(1000 * time.time()) - int(value)))
+        count -= sum((await count_from(client, kept_from)).values())
+    return max(0, count)
 
 
 async def ask_offsets(

@@ -357,7 +357,7 @@ async def _deletions(
     client: Client, name: str, settings: dict[str, str], unset: tuple[str, ...]
 ) -> list[str]:
     """Describe the records that these changes would delete now."""
-    from millpond.admin._deletions import count_deleted  # noqa: PLC0415 - help needs none of it
+    from millpond.gateways import count_deleted  # noqa: PLC0415 - help needs none of it
 
     defaults = {it.name: it.default for it in await client.admin.topic_settings() if it.name in unset}
     warnings = []
