@@ -177,7 +177,9 @@ class Changes(HasPart[Buffer]):
 
     def _change_table(self, table: Any, key: Any, value: Any) -> None:
         if (part := find_part(table, TablePart)) is None:
-            raise TypeError(f"table must be one of client.table(…), not {type(table).__name__}")
+            raise TypeError(
+                f"table must be from client.table(…) without lazy=True, not {type(table).__name__}"
+            )
         if key is None:
             raise TypeError("a key of a table cannot be None")
         self._part.change_table(part, key, value)

@@ -66,7 +66,11 @@ async def resume_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
 async def skip_job(gateway: Gateway, call: HttpCall) -> None:
     """Skip a failed job that holds its order value. The status is 404 if it was skipped or retried."""
     if not await (await tasks_of(gateway, call)).skip(call.query.failure_id):
-        raise Refusal(404, "UNKNOWN_FAILURE", "nothing was skipped; the job was already skipped or retried")
+        raise Refusal(
+            404,
+            "UNKNOWN_FAILURE",
+            "nothing was skipped; the job was already skipped or retried, or the ID is wrong",
+        )
 
 
 async def list_paused_orders(gateway: Gateway, call: HttpCall) -> PausedOrders:

@@ -373,7 +373,9 @@ def _unknown_task(task: str, names: list[str]) -> click.ClickException:
 def _job_or_filters(function: Callable[..., None]) -> Callable[..., None]:
     for option in (
         click.option("--dry-run", is_flag=True, help="Count matching jobs without changing anything."),
-        click.option("--failure", metavar="ID", help="Jobs with this kind of failure; `show` prints its ID."),
+        click.option(
+            "--failure", metavar="ID", help="Jobs with this kind of failure, from `show`'s `failure` line."
+        ),
         _field,
         click.option("--text", metavar="TEXT", help="Jobs whose ID, task, arguments or errors contain TEXT."),
         click.option("--queue", metavar="QUEUE", help="Jobs in this queue."),
@@ -404,7 +406,7 @@ def _change(
         raise click.UsageError(f"--{name} is empty")
     if len(words) > (1 if filters else 2) or (not filters and (dry_run or not words)):
         raise click.UsageError(
-            "give either the id of a job, or filters such as --task; --dry-run needs those"
+            "give either the id of a job, or filters such as --state and --task; --dry-run needs filters"
         )
     if filters and step is not None:
         raise click.UsageError("--from-step is for one job; give its id, and no filters")
@@ -549,9 +551,10 @@ def resume(common: CommonOptions, app: str | None, order: str) -> None:
 @_job
 @common
 def skip(common: CommonOptions, job: tuple[str | None, str]) -> None:
-    """Skip a failed job that holds its order value. ID is the failure ID that `status` and `show` print.
+    """Skip a failed job that holds its order value.
 
-    The exit status is 1 if the job was already skipped or retried. Nothing changes then.
+    ID is not the job's ID, but the FAILURE ID that `status` lists. The exit status is 1 if that
+    failure holds no value, as after a skip or a retry. Nothing changes then.
 
     Examples:
       millpond tasks skip hooks entry-2:18c5e0a3f2b7d4109a4c1e7f03b2d865:0
@@ -559,7 +562,10 @@ def skip(common: CommonOptions, job: tuple[str | None, str]) -> None:
     app, failure_id = job
     name = failure_id.rsplit(":", 2)[0]
     if not _with_jobs(common, app, lambda tasks: tasks.skip(failure_id), name):
-        raise click.ClickException(f"nothing was skipped, since job {name!r} was already skipped or retried")
+        raise click.ClickException(
+            f"nothing was skipped: job {name!r} was already skipped or retried, or the failure ID is wrong. "
+            "`millpond tasks status` lists the current ones"
+        )
     _print_state(common, name, "skipped")
 
 

@@ -195,6 +195,8 @@ async def _print_replay_notes(
 def skip(common: CommonOptions, topic: str, *, group: str | None, message_id: str) -> None:
     """Turn a message that has failed with --on-dead pause into a dead letter, so that its key continues.
 
+    If that message does not hold its key, as after a skip, nothing changes and the count is 0.
+
     Examples:
       millpond queue skip entries --id entries-0-17
     """
@@ -202,7 +204,10 @@ def skip(common: CommonOptions, topic: str, *, group: str | None, message_id: st
     async def work(client: Client, group: str) -> int:
         return int(await client.admin.skip_message(topic, group, id=message_id))
 
-    _print_count(common, topic, "skipped", with_queue(common, topic, group, work), dry_run=False)
+    count = with_queue(common, topic, group, work)
+    if not count and not common.as_objects:
+        say(f"millpond: {message_id} does not wait for an operator; see `millpond queue keys {topic}`")
+    _print_count(common, topic, "skipped", count, dry_run=False)
 
 
 @click.command("redrive", cls=Command, epilog=TIMES)

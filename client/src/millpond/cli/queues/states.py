@@ -65,7 +65,8 @@ def resume(common: CommonOptions, topic: str, group: str | None, keys: list[byte
         blocked = (await client.admin.describe_queue(topic, group, keys=keys)).blocked if keys else ()
         if failed := [it.id for it in blocked if it.waits_for == "operator"]:
             say(
-                f"millpond: still held by {', '.join(failed)}; use `millpond queue retry` or `skip` with --id"
+                f"millpond: still held by {', '.join(failed)}, since a resume never skips. Retry it, "
+                f"or skip it with: millpond queue skip {topic} --group {group} --id {failed[0]}"
             )
         elif keys and not paused:
             say("millpond: no such key was paused; see `millpond queue keys`")

@@ -71,7 +71,7 @@ async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
         info = await _with_order(port, call, fifo, info)
     if view.status.keeps_place:
         why = "It keeps its place, so later jobs with its order value wait until it is retried or skipped."
-        return dataclasses.replace(info, why=f"{why} The ID of its failure is {info.failure_id}.")
+        return dataclasses.replace(info, why=f"{why} Its failure ID, for a skip, is {info.failure_id}.")
     if info.is_final or info.state == "running":
         return info
     if view.status.awaited_fifo or (ticket is not None and ticket.is_paused):

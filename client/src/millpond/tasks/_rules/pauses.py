@@ -77,7 +77,7 @@ async def skip_failure(port: Port, failure_id: str) -> bool:
     """Let a job give up the place that it has kept through this failure. Returns whether it still had it."""
     parts = _FAILURE_ID.fullmatch(failure_id) if isinstance(failure_id, str) else None
     if parts is None or not is_id(parts[1]):
-        reason = f"{failure_id!r} is not the ID of a failure; `millpond tasks status` lists them"
+        reason = f"{failure_id!r} is not a failure ID; `millpond tasks status` lists them as FAILURE ID"
         raise InvalidConfig(key="failure_id", reason=reason)
     skip = Skip(parts[1], parts[2], int(parts[3]))
     was_current = await _failure_of(port, skip.job) == failure_id
