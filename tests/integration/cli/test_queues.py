@@ -168,7 +168,7 @@ def test_blocked_and_paused_keys_are_described_and_listed(cli: Cli) -> None:
     assert (described["blocked_keys"], described["paused_keys"], described["paused"]) == (2, 2, False)
     assert {"operator", "delay"} <= set(cli.text("queue", "describe", topic).split())
     assert "resume" in cli.text("queue", "describe", topic, "--key", "acme").split()
-    cli.run("queue", "resume", topic, "--key", "acme", "--key", "dead")
+    cli.run("queue", "resume", topic, "--key", "acme", "--key", "dead", status=1)
     assert listed() == {"dead": "operator", "slow": "delay", "beta": "resume"}
     (failed,) = (it["id"] for it in cli.json("queue", "keys", topic) if it["key"] == "dead")
     assert [cli.json("queue", "skip", topic, "--id", failed)[0]["skipped"] for _ in range(2)] == [1, 0]

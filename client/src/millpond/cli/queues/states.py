@@ -51,8 +51,8 @@ def pause(common: CommonOptions, topic: str, group: str | None, keys: list[bytes
 def resume(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
     """Resume message delivery from a paused queue, or for paused keys.
 
-    A key that a failed message holds with --on-dead pause needs `retry` or `skip` instead.
-    Without --key, paused keys stay paused.
+    A key that a failed message holds with --on-dead pause needs `retry` or `skip` instead; the exit
+    status is then 1. Without --key, paused keys stay paused.
 
     Examples:
       millpond queue resume emails
@@ -64,11 +64,11 @@ def resume(common: CommonOptions, topic: str, group: str | None, keys: list[byte
         await client.admin.resume_queue(topic, group, keys=keys)
         blocked = (await client.admin.describe_queue(topic, group, keys=keys)).blocked if keys else ()
         if failed := [it.id for it in blocked if it.waits_for == "operator"]:
-            say(
-                f"millpond: still held by {', '.join(failed)}, since a resume never skips. Retry it, "
+            raise click.ClickException(
+                f"still held by {', '.join(failed)}, since a resume never skips. Retry it, "
                 f"or skip it with: millpond queue skip {topic} --group {group} --id {failed[0]}"
             )
-        elif keys and not paused:
+        if keys and not paused:
             say("millpond: no such key was paused; see `millpond queue keys`")
         settings = {each.group: each.settings for each in await client.admin.list_queues(topic)}
         if (left := settings.get(group, QueueSettings())).paused:
