@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import millpond.sync
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, current
 from millpond.tasks._rules import schedules, ticks
@@ -110,3 +111,40 @@ def test_runs_that_have_piled_up_start_oldest_first(real, is_dynamic):
     real.start()
     real.until(lambda: len(started) >= 4)
     assert started == sorted(set(started))
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+def test_failed_runs_are_redriven_together(real):
+    runs = []
+
+    @real.app.task(every=1, retries=0)
+    def report() -> None:
+        runs.append(current().id)
+        if len(runs) <= 2:
+            raise OSError
+
+    real.start()
+    queue = f"tasks.{real.app.name}.queue-default"
+    with millpond.sync.connect(real.app.connect_options["bootstrap"]) as client:
+        real.until(lambda: len(runs) > 2 and client.admin.describe_queue(queue, queue).dead == 2)
+        assert client.admin.redrive(queue, queue) == 2
+    real.until(lambda: [runs.count(job) for job in runs[:2]] == [2, 2])
+
+
+def test_runs_that_wait_take_the_order_that_their_task_gains(millpond_tasks):
+    ran = []
+
+    def report() -> None:
+        ran.append(current().due)
+
+    old, new = App("shop"), App("shop")
+    call = old.task(name="report")(report).prepare().call
+    for due_ms in (1000, 2000):
+        old.session.call(lambda jobs, due_ms=due_ms: ticks.enqueue_run(jobs, call, "reports", due_ms))
+    new.task(name="report", order="books")(report)
+    new.pause(order="books")
+    millpond_tasks.drain()
+    assert ran == []
+    new.resume(order="books")
+    millpond_tasks.drain()
+    assert len(ran) == 2

@@ -356,7 +356,7 @@ def decode_call(value: bytes) -> TaskCall:
 
 def message_of(call: TaskCall, token: str) -> bytes:
     """Encode the message that an owner produces with `token` as its key."""
-    return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION)))
+    return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION), order=own_order(call)))
 
 
 def check_call(call: TaskCall, bytes_max: int) -> None:
@@ -573,6 +573,11 @@ def digest_of_order(value: str) -> str:
 def order_of_runs(call: TaskCall) -> str:
     """Return the `order` in which the runs of a call's schedule start, or "" for another call (rule J27)."""
     return _digest(["runs", call.schedule, call.lane]) if call.schedule else ""
+
+
+def own_order(call: TaskCall) -> str:
+    """Return a call's `order`, unless it is the `order_of_runs`, which concerns only its owner."""
+    return "" if call.order == order_of_runs(call) else call.order
 
 
 def pause_label_of(task: TaskInfo, arguments: bytes) -> str | None:

@@ -293,7 +293,7 @@ class Dispatch:
         except _StillRunning:  # `overruns` keeps the message until the body has ended
             return
         finally:
-            self.handled += bool(call.order)
+            self.handled += bool(call.order or call.schedule)
             gate.leave(message, has_run=ended is not None)
             if self._seats and id(message) in self._seats:
                 lane, seat = self._seats.pop(id(message))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, Pause, TaskCall, check_call, is_id, order_of_runs
+from millpond._jobs.call import NULL, Pause, TaskCall, check_call, is_id, order_of_runs, own_order
 from millpond._jobs.history import (
     HISTORY_BYTES_MAX,
     STEPS_MAX,
@@ -216,7 +216,7 @@ def _begin(change: Change, command: Begin) -> Answer:
     if not is_repeat and (put_back := _put_back(change, status, command)):
         save(change, put_back)
         return Unknown()
-    if status.call.order and status.call.order == order_of_runs(status.call):  # only its start has a turn
+    if status.call.order != own_order(status.call):  # only its start has a turn
         status = without_ticket(replace(status, call=replace(status.call, order="")))
 
     # A job that undoes its steps continues with that, even if a deploy has removed `graceful_cancel`.
@@ -259,8 +259,9 @@ def _put_back(change: Change, status: Status, command: Begin) -> Status | None:
     call = status.call
     if command.lane and command.lane != call.lane:
         call = replace(call, lane=command.lane)
+        call = replace(call, order=own_order(status.call) or (call.order and order_of_runs(call)))
     # A child without an order does not know its lenders, and could wait behind its own parent.
-    if command.order and not (call.order or any(watcher.step for watcher in owned_of(status).watchers)):
+    if command.order and not (own_order(call) or any(it.step for it in owned_of(status).watchers)):
         call = replace(call, order=command.order)
     if call is not status.call:
         check_call(call, change.value_bytes_max)
