@@ -121,3 +121,25 @@ def test_nothing_is_replayed_if_a_job_lacks_its_first_arguments(millpond_tasks):
     with pytest.raises(InvalidRequest):
         admin(app, lambda tasks: tasks.replay(JobFilter()))
     assert len(app.jobs()) == 2
+
+
+def test_a_replay_does_not_run_follow_ups_twice(millpond_tasks):
+    app = App("shop")
+    mailed = []
+
+    @app.task(name="mail")
+    def mail(customer: str) -> None:
+        mailed.append(customer)
+
+    @app.task(name="ship")
+    def ship(customer: str) -> None:
+        mail.enqueue(customer)
+
+    ship.enqueue("ann")
+    millpond_tasks.drain()
+    with pytest.raises(InvalidRequest):
+        admin(app, lambda tasks: tasks.replay(JobFilter(field="customer=ann")))
+    for task in ("mail", "ship"):
+        assert admin(app, lambda tasks, task=task: tasks.replay(JobFilter(task=task))) == 1
+    millpond_tasks.drain()
+    assert mailed == 3 * ["ann"]

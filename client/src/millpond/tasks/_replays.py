@@ -24,6 +24,8 @@ _COPIED: Final = (
 
 async def replay(jobs: Jobs, ids: Sequence[str], name: str, *, dry_run: bool) -> int:
     """Enqueue the missing copies of done jobs, and count them. Raises InvalidRequest before the first."""
+    tasks: set[str] = set()
+    follow_ups: set[str] = set()
 
     async def missing_copy(job: str) -> TaskCall | None:
         status = await jobs.read(job)
@@ -38,6 +40,9 @@ async def replay(jobs: Jobs, ids: Sequence[str], name: str, *, dry_run: bool) ->
                 reason=f"job {job} of {call.task} cannot be replayed, since the input with which it began is "
                 "not kept; filter by another task, and enqueue that job again"
             )
+        tasks.add(call.task)
+        if call.is_follow_up:
+            follow_ups.add(call.task)
         copy = TaskCall(
             # It begins with the original's id, since ids order the jobs of one millisecond.
             id=f"{job[:150]}-replay-{digest_of(run_of(call), name)[:16]}",
@@ -56,4 +61,9 @@ async def replay(jobs: Jobs, ids: Sequence[str], name: str, *, dry_run: bool) ->
         return copy is not None and (await jobs.enqueue(copy, is_named=True, keeps_existing=True)).is_new
 
     missing = list(compress(ids, await for_each(jobs.port, ids, lacks_copy)))
+    if follow_ups and len(tasks) > 1:
+        raise InvalidRequest(
+            reason=f"nothing was replayed: other jobs have enqueued jobs of {min(follow_ups)}, which could"
+            " therefore run twice; replay one task at a time, with --task"
+        )
     return len(missing) if dry_run else await start_in_order(jobs, missing, enqueue)

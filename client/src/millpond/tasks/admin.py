@@ -493,7 +493,8 @@ class JobCalls:
             The number of new jobs.
 
         Raises:
-            InvalidRequest: A matching job is a batch's `then`, or has begun a new run. Nothing is enqueued.
+            InvalidRequest: A matching job is a batch's `then`, or has begun a new run. Or several tasks
+                match, and a job has enqueued one of the jobs. Nothing is enqueued.
         """
         if wanted.state not in (None, "done"):
             raise InvalidConfig(key="state", reason="to replay jobs, it must be done")
