@@ -221,7 +221,9 @@ class Json(Generic[T]):
             return data
         data = self._encode_plain(value) or self._round_trip(value, ctx)[0]
         if self._without_unset and getattr(ctx, "field", None) == "value":  # equal keys need equal bytes
-            return self._without_unset(value, data)
+            short = self._without_unset(value, data)
+            if not self._rivals or _are_equal(self._load(short), value):  # its nulls may tell its class
+                return short
         return data
 
     @cached_property

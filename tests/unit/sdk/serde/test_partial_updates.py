@@ -56,3 +56,15 @@ def test_a_reader_gets_the_same_unset_fields(update):
 def test_a_model_with_a_required_field_and_a_key_have_all_their_fields():
     assert json.loads(Json(Changed).encode(Changed(customer=1), VALUE)).keys() == Changed.model_fields.keys()
     assert Json(Update).encode(Update(), KEY) == Json(Update).encode(Update(phone=None), KEY)
+
+
+class SupplierUpdate(pydantic.BaseModel):
+    phone: str | None = None
+    vat: str | None = None
+    iban: str | None = None
+
+
+@pytest.mark.parametrize("update", [Update(phone="2"), SupplierUpdate(phone="2"), SupplierUpdate(vat="1")])
+def test_a_member_of_a_union_without_tags_keeps_its_class(update):
+    serde = Json(list[Update | SupplierUpdate])
+    assert serde.decode(serde.encode([update], VALUE), VALUE) == [update]
