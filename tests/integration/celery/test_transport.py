@@ -10,7 +10,7 @@ from millpond.celery import _options, disconnect
 from millpond.celery._consumer_threads import QueueFeed
 from millpond.celery.address import Address
 from millpond.celery.exchanges import matches
-from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
+from millpond.errors import ClusterUnavailable, Forbidden, InvalidConfig, Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.wire.names import check_topic_name
 from tests.integration.celery.project import run_as_worker
@@ -239,6 +239,16 @@ def test_a_declaration_without_a_ttl_removes_a_declared_one_but_not_an_operators
     assert [ttl_after({"x-message-ttl": 1500}), ttl_after({})] == [1.5, None]
     admin.alter_queue(f"{name}.queue-brief", name, ttl=1.5)
     assert ttl_after({}) == 1.5
+
+
+def test_a_declaration_without_a_ttl_needs_no_right_to_alter_the_queue(connection, admin, name, monkeypatch):
+    def forbid(*_, **__):
+        raise Forbidden(principal="ann", operation="administer", resource=f"group:{name}")
+
+    Queue("brief", queue_arguments={"x-message-ttl": 1500})(connection.default_channel).declare()
+    monkeypatch.setattr(type(admin), "alter_queue", forbid)
+    Queue("brief")(connection.default_channel).declare()
+    assert admin.list_queues(f"{name}.queue-brief")[0].settings.ttl == 1.5
 
 
 def test_a_route_by_exchange_reaches_its_queue_before_any_worker_has_started(url, admin, name):

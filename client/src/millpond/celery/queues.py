@@ -70,7 +70,7 @@ def declare(session: CelerySession, queue: str) -> int:
 
 def set_ttl(session: CelerySession, queue: str, ttl_ms: int | None) -> None:
     """Apply a queue's `x-message-ttl`, or with None remove the `ttl` that this argument has set. Raises
-    Forbidden if we may see that it differs, but not change it.
+    Forbidden if we may see that the argument differs, but not apply it.
     """
     admin, topic, group = session.client.admin, session.address.queue_topic(queue), session.address.namespace
     found = []  # a client that only sends sees no queue, and leaves this to the workers
@@ -84,11 +84,11 @@ def set_ttl(session: CelerySession, queue: str, ttl_ms: int | None) -> None:
         declared = session.with_table("bindings", lambda table: table.get(key))
         if ttl is not None and (declared is None or float(declared.value) != ttl):
             session.with_table("bindings", lambda table: table.set(key, b"%r" % ttl))
-    is_removed = ttl is None and declared is not None and float(declared.value) == found[0]
-    if is_removed or ttl not in (None, found[0]):
+        if ttl is None and declared is not None and float(declared.value) == found[0]:
+            admin.alter_queue(topic, group, ttl=None)
+            session.with_table("bindings", lambda table: table.delete(key))
+    if ttl not in (None, found[0]):
         admin.alter_queue(topic, group, ttl=ttl)
-    if is_removed:
-        session.with_table("bindings", lambda table: table.delete(key))
 
 
 def _create(session: CelerySession, queue: str) -> None:
