@@ -11,6 +11,7 @@ import pytest
 
 from millpond._transport.admin import work as calls
 from millpond.errors import BrokerNotReady, InvalidConfig, InvalidRequest, OperationTimeout, QueueFull
+from millpond.receipts import Outcome
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.queues import key_search
 from millpond_broker.core.queues.progress import Progress
@@ -411,6 +412,60 @@ def test_a_redriven_message_takes_its_turn_even_without_its_original(lost_by, or
     play(scenario, brokers=1, voters=1)
     assert events[1::2] == [None] * 8, "one at a time"
     assert events[::2] == [(number, number < 5) for number in (5, 0, 1, 2, 3, 4, 6, 7)]
+
+
+@pytest.mark.parametrize("reader", ["worker", "receive"])
+@pytest.mark.parametrize("whose", ["message", "queue"])
+def test_a_redriven_message_does_not_expire(whose, reader):
+    log = Log()
+
+    async def scenario(_world, client):
+        await fill(client, {})
+        await client.admin.alter_topic("jobs", config={"retention_ms": "60000", "segment_ms": "60000"})
+        await client.admin.alter_queue("jobs", "g", ttl=60 if whose == "queue" else None)
+        async with client.producer() as producer:
+            await producer.send("jobs", b"0", key=b"a", ttl=60 if whose == "message" else None)
+        await work(client, reject)
+        assert await client.admin.redrive("jobs", "g") == 1
+        await asyncio.sleep(400)
+        if reader == "receive":
+            assert len(await client.receipts.receive("jobs", "g")) == 1
+            return
+        await work(client, fail)
+        await work(client, log.handle)
+        assert log == [], "its retry keeps its delay"
+        assert await client.admin.retry_now("jobs", "g") == 1
+        await work(client, log.handle)
+        assert log == [(b"a", 0)]
+
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("end", ["purge", "reject", "receive"])
+def test_a_borrowed_key_is_given_back_however_its_letter_ends(end):
+    log = Log()
+
+    async def scenario(world, client):
+        admin = client.admin
+        await fill(client, {b"a": 1})
+        await work(client, reject)
+        await admin.trim_topic("jobs", before="end")
+        await admin.alter_queue("jobs", "g", on_dead="pause")
+        assert await admin.redrive("jobs", "g") == 1
+        if end == "purge":
+            assert await admin.purge("jobs", "g") == 1
+        elif end == "reject":
+            await work(client, reject)
+        else:
+            (letter,) = await client.receipts.receive("jobs", "g")
+            await client.receipts.settle([Outcome(letter.receipt, "ack")])
+        world.hosts[(await admin.describe_topic("jobs.dlq")).partitions[0].leader].kill()
+        await asyncio.sleep(20)
+        await send(client, [b"a"])
+        await work(client, log.handle)
+
+    play(scenario)
+    assert len(log) == 1
 
 
 @pytest.mark.parametrize("topic", ["jobs", "jobs.dlq"])

@@ -340,6 +340,8 @@ class Backlogs:
         is_in_use = len(state.receipts) or len(state.letters) or any(it.held for it in state.workers.values())
         if settings.ttl_ms is None or is_in_use or self._may_be_reclaimed(group, state, partition):
             return False
+        if any(state.progress.count_unsettled(*it) for it in state.progress.finished.within(0, end)):
+            return False  # redriven messages do not expire (rule Q10)
         return self._has_waited(partition, end, settings.ttl_ms)
 
     def _may_be_reclaimed(self, group: str, state: LeaseTable, partition: Partition) -> bool:

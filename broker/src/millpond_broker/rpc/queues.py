@@ -602,7 +602,7 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         batches=leased.batches,
         last=lease.is_last,
         order=_ORDER_NUMBERS[lease.order],
-        ttl_ms=leased.ttl_ms,
+        ttl_ms=0 if lease.is_redriven else leased.ttl_ms,
         fresh=lease.is_fresh,
         slot=lease.slot,
         spent=leased.is_spent,

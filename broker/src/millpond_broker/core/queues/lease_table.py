@@ -482,7 +482,7 @@ class LeaseTable:
 
     def _due_by(self, offset: int, now_ms: int) -> int:
         """Return when a record is to come again at the latest: in an order, once it has expired (rule Q7)."""
-        if not (self.is_in_order and self.has_letters):
+        if not (self.is_in_order and self.has_letters) or self.has_redriven(Range(offset, offset + 1)):
             return OFFSET_MAX
         return min(self._expiry_of(offset, self.ttl_ms), now_ms + self.ttl_ms if self.ttl_ms else OFFSET_MAX)
 
@@ -520,7 +520,7 @@ class LeaseTable:
         if records_max <= 0:
             return None
         first = self.first_due(worker, now) if self.progress.finished.count else None
-        if first is not None and self._has_redriven(Range(first, first + records_max)):
+        if first is not None and self.has_redriven(Range(first, first + records_max)):
             records_max = 1
         picked = self.records.pick_due(records_max, now, end, self._follower(worker))
         return None if picked is None else self._lease(worker, picked, now)
@@ -548,12 +548,13 @@ class LeaseTable:
         slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
         ticket = self.changes.new_ticket()
         lease = Lease(ticket, records, entry.failures, entry.deaths, is_last, order, entry.is_fresh, slot)
-        if self.progress.finished.count and self._has_redriven(records):
+        if self.progress.finished.count and self.has_redriven(records):
             lease = lease._replace(is_redriven=True)
         state.held[ticket] = Held(lease, OffsetSet([records]), now)
         return lease
 
-    def _has_redriven(self, records: Range) -> bool:
+    def has_redriven(self, records: Range) -> bool:
+        """Whether a redrive has reopened one of these records in its own topic (rule Q10)."""
         return self.has_letters and any(self.progress.finished.within(*records))
 
     def _wall_ms(self, at: float) -> int:

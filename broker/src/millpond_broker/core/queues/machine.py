@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
-from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.deferred.store import Piece
@@ -363,7 +363,8 @@ class QueueMachine:
             truncated_from = _lost_from(request.key, stored, request.history)
         progress = stored.progress.copy()
         if not progress.is_closed:  # a redriven message may die again before a backup has read its letters
-            progress.finished = OffsetSet()
+            marked = progress.finished.within(progress.head, OFFSET_MAX)  # unsettled ones must not expire
+            progress.finished = OffsetSet(part for each in marked for part in progress.passed.missing(*each))
         if truncated_from is not None:
             progress.truncate_from(truncated_from)
             # Otherwise later letters would count among those that are on their way (rule 60).

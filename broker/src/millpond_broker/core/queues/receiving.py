@@ -31,13 +31,18 @@ def receive(
     """
     changes = table.changes
     leases = []
-    for records, before in table.records.pick(records_max, now, end):
+    picked = (
+        (part, before)
+        for whole, before in table.records.pick(records_max, now, end)
+        for part in ([Range(at, at + 1) for at in range(*whole)] if table.has_redriven(whole) else [whole])
+    )
+    for records, before in picked:
         tried = AttemptHistory(before.failures, before.deaths, may_dead_letter=may_dead_letter)
         is_last = table.outcomes.is_last(before, tried, now_ms)
         ticket = changes.new_ticket()
         lease = Lease(
             ticket, records, before.failures, before.deaths, is_last=is_last, is_fresh=before.is_fresh
-        )
+        )._replace(is_redriven=table.has_redriven(records))
         deadline_ms = now_ms + round(1000 * lease_s)
         entry = Redelivery(ticket, deadline_ms, before.failures, before.deaths, is_out=True)
         if table.settings.give_up_after_ms is not None:  # only this entry remembers the time of the delivery

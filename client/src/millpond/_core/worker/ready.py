@@ -187,7 +187,7 @@ def _create_messages(
         message.lease = lease
     for index, error in part.errors.items():
         messages[index].bad = error
-    if has_headers and not lease.partition.has_letters:  # dead letters do not expire
+    if has_headers and not (lease.partition.has_letters or lease.is_redriven):  # dead letters do not expire
         for message in messages:
             expires_ms = message.headers.get(EXPIRES)
             if expires_ms is not None and expires_ms.isdigit():

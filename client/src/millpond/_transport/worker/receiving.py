@@ -148,7 +148,7 @@ def _read_leases(
             records, error = _decode_records(place.partition, leased.batches)
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
-            if offset in records and _is_expired(records[offset], leased.ttl_ms):
+            if offset in records and not leased.redriven and _is_expired(records[offset], leased.ttl_ms):
                 unread.append(Settlement(receipt, pb.VERDICT_EXPIRE))
             elif offset in records:
                 record = revived(records[offset]) if place.redriven_only else records[offset]
