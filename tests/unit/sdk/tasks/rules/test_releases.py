@@ -9,6 +9,7 @@ import pytest
 from msgspec import Raw
 
 from millpond._jobs.call import decode_call, encode
+from millpond._jobs.status import JOB, status_in
 from millpond.errors import InvalidArguments
 from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.deploys import GONE_MS, SPEAKERS
@@ -66,7 +67,8 @@ class Shop:
 
     def runs(self, name):
         """The seconds after midnight for which the task has jobs."""
-        calls = [decode_call(each.sent.value) for each in self.port.messages.values()]
+        keys = self.port.owner.keys
+        calls = [status_in(keys.get(key)).call for key in keys.names() if key.startswith(JOB)]
         return sorted((call.due_ms - MIDNIGHT_MS) // 1000 for call in calls if call.task == name)
 
 
