@@ -143,3 +143,20 @@ def test_a_replay_does_not_run_follow_ups_twice(millpond_tasks):
         assert admin(app, lambda tasks, task=task: tasks.replay(JobFilter(task=task))) == 1
     millpond_tasks.drain()
     assert mailed == 3 * ["ann"]
+
+
+def test_a_replay_runs_a_chain_of_one_task_once(millpond_tasks):
+    app = App("shop")
+    pages = []
+
+    @app.task(name="fetch")
+    def fetch(page: int) -> None:
+        pages.append(page)
+        if page < 3:
+            fetch.enqueue(page + 1)
+
+    fetch.enqueue(1)
+    for replayed in (1, 0):
+        millpond_tasks.drain()
+        assert admin(app, lambda tasks: tasks.replay(JobFilter(task="fetch"))) == replayed
+    assert pages == 2 * [1, 2, 3]

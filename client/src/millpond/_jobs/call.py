@@ -200,6 +200,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """For a periodic run that takes turns with others: the name of its schedule (rule J27)."""
     pause_label: str | None = None
     """With `on_failed="pause"`: the order value that the job's failure pauses, as it is shown (rule J28)."""
+    is_chained: bool = False
+    """Whether a job of the same task has enqueued this one."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.

@@ -29,8 +29,8 @@ async def replay(jobs: Jobs, ids: Sequence[str], name: str, *, dry_run: bool) ->
 
     async def missing_copy(job: str) -> TaskCall | None:
         status = await jobs.read(job)
-        # A parent's copy calls its own children.
-        if status is None or status.phase != "done" or status.call.parent_run:
+        # A job's copy calls its own children, and continues its own chain.
+        if status is None or status.phase != "done" or status.call.parent_run or status.call.is_chained:
             return None
         call = status.call
         if _REPLAY_OF in call.notes:

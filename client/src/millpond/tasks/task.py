@@ -441,8 +441,9 @@ class Bound(Generic[P, R]):
         elif call.order and has_new_id:
             call = structs.replace(call, id=beside_fifo(call.id, call.order))
         # What a job or a worker's process enqueues continues accepted work, and may use a disk's reserve.
-        if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
-            call = structs.replace(call, is_follow_up=True)
+        if (sender := running_job.get()) is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
+            is_chained = sender is not None and sender.message.task == call.task
+            call = structs.replace(call, is_follow_up=True, is_chained=is_chained)
         task.slot_of(call)  # arguments that do not fit a limit's template raise here, and not in the worker
         return call
 
