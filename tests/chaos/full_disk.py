@@ -22,7 +22,6 @@ from pathlib import Path
 
 from millpond.errors import MillpondError, StorageFull
 from millpond.tasks import App, Fail
-from millpond.tasks._raised import running_job
 from millpond.testing import LocalCluster
 from millpond_broker.storage.reserve import default_reserve_bytes
 from tests.integration.tasks.conftest import working
@@ -71,11 +70,11 @@ class Shop:
 
     def fill(self):
         """Enqueue jobs until one is refused for lack of space, and return the error."""
-        token = running_job.set(self if self._fans_out else None)
+        self.app._only_works = self._fans_out  # the jobs are then follow-ups, as those of a worker
         try:
             return self._fill()
         finally:
-            running_job.reset(token)
+            self.app._only_works = False
 
     def _fill(self):
         while True:

@@ -139,9 +139,9 @@ def test_runs_that_wait_take_the_order_that_their_task_gains(millpond_tasks):
 
     old, new = App("shop"), App("shop")
     call = old.task(name="report")(report).prepare().call
-    for due_ms in (1000, 2000):
-        old.session.call(lambda jobs, due_ms=due_ms: ticks.enqueue_run(jobs, call, "reports", due_ms))
     new.task(name="report", order="books")(report)
+    for due_ms in (1000, 2000):
+        new.session.call(lambda jobs, due_ms=due_ms: ticks.enqueue_run(jobs, call, "reports", due_ms))
     new.pause(order="books")
     millpond_tasks.drain()
     assert ran == []
