@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from millpond.wire.records.batch import unpacked_body
@@ -47,7 +49,10 @@ async def test_the_command_counts_erases_and_leaves_events_without_the_key(millp
         await producer.send_many(topic, [b"v"] * 3, keys=[b"annabel", b"bob", b"annabel"])
         await producer.schedule(topic, b"v", key=b"annabel", delay=3600)
     for options in (["--dry-run"], []):
-        (erased,) = cli.json("topic", "erase", topic, "--key", "annabel", *options)
+        # A slow erase reports its progress on standard error.
+        erased = json.loads(
+            cli.run("topic", "erase", topic, "--key", "annabel", "-o", "json", *options).stdout
+        )
         assert (erased["records"], erased["scheduled"], erased["remaining"]) == (2, 1, [])
     assert [row[2] for row in await read(client, topic)] == [b"bob"]
     events = [it for it in await client.admin.events() if it.kind.startswith("erase") and topic in str(it)]
