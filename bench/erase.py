@@ -1,8 +1,15 @@
-"""What an erase costs on three brokers: `python -m bench.erase`."""
+"""What an erase costs: `python -m bench.erase`.
+
+In the cases with jobs, the variable EARLIER may name the `millpond` command of another version to compare.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import resource
+import sys
+import tempfile
 import time
 from collections.abc import Awaitable
 from random import Random
@@ -12,6 +19,9 @@ from typing import Final
 from bench.backlog import memory_bytes
 from bench.ordered import run_cases
 from millpond import Client
+from millpond.backup import back_up, opened
+from millpond.backup.writing import read_snapshot
+from millpond.tasks import App
 from millpond.testing import LocalCluster
 
 RECORDS: Final = 10_000_000
@@ -73,5 +83,87 @@ async def ten_million(client: Client, _cluster: LocalCluster) -> str:
     return "\n  ".join(lines)
 
 
+async def backups(client: Client, _cluster: LocalCluster) -> str:
+    """Twenty customers with three records each are erased from one of four topics, which have 1 GB
+    together.
+    """
+    random, topics = Random(1), ["orders", "visits", "mails", "payments"]
+    async with client.producer(compression="none") as producer:
+        for topic in topics:
+            await client.admin.create_topic(topic, partitions=PARTITIONS)
+        rare = {place: b"rare-%d" % (at % 20) for at, place in enumerate(random.sample(range(250), 60))}
+        for megabyte in range(250):
+            for topic in topics:
+                keys = [b"customer-%d" % random.randrange(CUSTOMERS) for _ in range(1000)]
+                keys[0] = rare.get(megabyte, keys[0])
+                await producer.send_many(topic, [random.randbytes(1000) for _ in keys], keys=keys)
+    with tempfile.TemporaryDirectory() as folder:
+        async with opened(folder, is_new=True) as store:
+            saved = [await back_up(client, store)]
+            for number in range(20):
+                await client.admin.erase("orders", keys=[b"rare-%d" % number])
+                saved.append(await back_up(client, store))
+            first, last = [await read_snapshot(store, saved[at].id) for at in (0, -1)]
+    untouched = [
+        piece.size
+        for topic in topics[1:]
+        for copy in last.topics[topic].partitions
+        for piece in copy.pieces
+        if piece.file not in first.files
+    ]
+    return (
+        f"the first backup stores {saved[0].new_bytes:,} bytes, and the next 20 together "
+        f"{sum(it.new_bytes for it in saved[1:]):,}, of which {sum(untouched):,} are of untouched topics"
+    )
+
+
+async def _erase_jobs(cluster: LocalCluster, count: int) -> str:
+    app = App("shop", bootstrap=cluster.bootstrap)
+
+    @app.task(name="mail")
+    async def mail(customer: str, order: dict[str, object]) -> str:
+        return f"sent to {customer}"
+
+    order = {"id": 17, "items": [{"sku": "tea", "price": 4.5}] * 3, "note": "Leave it at the door."}
+    async with app.running(concurrency=100):
+        for start in range(0, count, 2000):
+            numbers = range(start, start + 2000)
+            jobs = await asyncio.gather(*(mail.aenqueue(f"c{it % (count // 4)}", order) for it in numbers))
+            await asyncio.gather(*(job.aresult(timeout=600) for job in jobs[-50:]))
+    await app.aclose()
+
+    async def cpu_of(command: list[str], customers: range) -> str:
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        words = [
+            "tasks",
+            "erase",
+            "shop",
+            "-b",
+            cluster.bootstrap,
+            *(f"--field=customer=c{it}" for it in customers),
+        ]
+        process = await asyncio.create_subprocess_exec(*command, *words, stdout=asyncio.subprocess.PIPE)
+        said = (await process.communicate())[0].decode().partition("\n")[0]
+        used = resource.getrusage(resource.RUSAGE_CHILDREN)
+        seconds = used.ru_utime + used.ru_stime - before.ru_utime - before.ru_stime
+        return f"{command[0]}: {seconds:.1f} s of CPU time, at most {used.ru_maxrss >> 10} MiB; {said}"
+
+    own = [sys.executable, "-m", "millpond"]
+    lines = [await cpu_of(own, range(1)), await cpu_of(own, range(100, 200))]
+    if earlier := os.environ.get("EARLIER"):
+        lines.append(await cpu_of([earlier], range(1, 2)))
+    return "\n  ".join(lines)
+
+
+async def few_jobs(_client: Client, cluster: LocalCluster) -> str:
+    """One customer and then a hundred, among 20,000 finished jobs."""
+    return await _erase_jobs(cluster, 20_000)
+
+
+async def many_jobs(_client: Client, cluster: LocalCluster) -> str:
+    """The same among 200,000."""
+    return await _erase_jobs(cluster, 200_000)
+
+
 if __name__ == "__main__":
-    run_cases("bench.erase", __doc__, {ten_million: 3})
+    run_cases("bench.erase", __doc__, {ten_million: 3, backups: 1, few_jobs: 1, many_jobs: 1})

@@ -24,6 +24,7 @@ from millpond.tasks.backends.cluster import STATE_CONFIG, ClusterPort
 from millpond.wire.erasures import KEYS_MAX
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.queues.pending_dead_letters import Letters
+from millpond_broker.erasures.eraser import Eraser
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.storage.segment import segment_path
 from tests.sim import erasures
@@ -308,6 +309,74 @@ def test_more_keys_than_one_erasure_takes():
     async def story(_world, client):
         await fill(client)
         assert (await client.admin.erase("events", keys=[*keys, b"ann", b"bob"])).records == 3
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_call_finishes_more_keys_than_the_cluster_has_room_for(monkeypatch):
+    monkeypatch.setattr("millpond.admin._erasures.KEYS_MAX", 10)
+    monkeypatch.setattr("millpond_broker.erasures.eraser.WEIGHT_MAX", 70)
+    monkeypatch.setattr("millpond_broker.core.metadata.erasures.WEIGHT_MAX", 70)
+    keys = [b"%03d" % n for n in range(200)]
+
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("events", [ANN] * len(keys), keys=keys)
+        halves = await asyncio.gather(*(client.admin.erase("events", keys=keys[at::2]) for at in (0, 1)))
+        assert halves[0].by_key | halves[1].by_key == dict.fromkeys(keys, 1)
+        assert holders(world) == []
+
+    play(story)
+
+
+def test_each_key_has_its_count_and_the_misspelled_one_is_named():
+    async def story(_world, client):
+        await fill(client)
+        async with client.producer() as producer:
+            await producer.schedule("events", b"later", key=b"cy", delay=3600)
+        for dry_run in (True, False):
+            erasure = await client.admin.erase("events", keys=[b"ann", b"Bob", b"cy"], dry_run=dry_run)
+            assert (erasure.by_key, erasure.unmatched) == ({b"ann": 2, b"Bob": 0, b"cy": 1}, (b"Bob",))
+
+    play(story)
+
+
+def test_concurrent_erases_have_their_real_counts_also_if_they_begin_twice():
+    keys, begin, clean = [b"%d" % n for n in range(30)], Eraser.begin, Cleaner.erase
+
+    async def begin_twice(eraser, command):
+        await begin(eraser, command)
+        return await begin(eraser, command)
+
+    async def clean_slowly(*arguments):
+        await asyncio.sleep(0.5)
+        await clean(*arguments)
+
+    async def story(_world, client):
+        async def erase_one(key):
+            await asyncio.sleep(0.1 * int(key))
+            return (await client.admin.erase("events", keys=[key])).records
+
+        await client.admin.create_topic("events", partitions=3)
+        async with client.producer() as producer:
+            await producer.send_many("events", [ANN] * 5 * len(keys), keys=keys * 5)
+        with patch.object(Eraser, "begin", begin_twice), patch.object(Cleaner, "erase", clean_slowly):
+            assert await asyncio.gather(*map(erase_one, keys)) == [5] * len(keys)
+
+    play(story)
+
+
+def test_a_retained_mqtt_message_goes_with_its_topic_and_only_it_leaves_a_tombstone():
+    async def story(world, client):
+        await client.admin.create_topic("mqtt.messages", partitions=1)
+        await client.admin.create_topic("mqtt.retained", partitions=1, config={"cleanup_policy": "compact"})
+        async with client.producer() as producer:
+            await producer.send_many("mqtt.messages", [ANN, ANN], keys=[b"home/ann", b"car/ann"])
+            await producer.send("mqtt.retained", ANN, key=b"home/ann")
+        erasure = await client.admin.erase("mqtt.messages", keys=[b"home/ann", b"car/ann"])
+        assert (erasure.by_key, len(erasure.kept), holders(world)) == ({b"home/ann": 2, b"car/ann": 1}, 1, [])
+        assert await read(client, "mqtt.retained") == [(1, None)]
 
     play(story, brokers=1, voters=1)
 

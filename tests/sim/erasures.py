@@ -108,6 +108,7 @@ class Run:
             self._schedule,
             self._move,
             self._compact,
+            self._pause,
             self._read,
         ]
         compression = random.choice(("none", "none", "lz4", "gzip"))
@@ -191,6 +192,24 @@ class Run:
             self._judge_disks(complete=covered)
         await self._read(topic)
         return {(topic, key) for key in keys}
+
+    async def _pause(self) -> None:
+        """Pause a key that is itself a secret, perhaps resume it, and erase it."""
+        key, sent = self._new(QUEUE)
+        sent.key = key
+        await self._admin.pause_queue(QUEUE, "deliver", keys=[key])
+        if self._random.random() < 0.5:
+            await self._admin.resume_queue(QUEUE, "deliver", keys=[key])
+        if (await self._admin.erase(QUEUE, keys=[key], timeout=30)).unmatched != (key,):
+            self._anomaly = Anomaly("miscounted", f"{key!r} has had no record")
+        if any(
+            key in it.paused_keys.values()
+            for topic in self._world.image.topics.values()
+            for it in topic.queues.values()
+        ):
+            self._anomaly = Anomaly("on-disk", f"{key!r} is still paused")
+        sent.has_arrived = True
+        self._judge_disks(complete=[sent])
 
     async def _move(self) -> None:
         brokers = sorted(self._world.hosts)

@@ -120,7 +120,7 @@ class Mix:
             try:
                 await do()
             except ERRORS as error:
-                self.errors[f"{name}: {type(error).__name__}"] += 1
+                self._note_error(name, error)
                 await self._pause(1.0)
 
     async def _every(self, seconds: float, name: str, do: Callable[[], Awaitable[Any]]) -> None:
@@ -128,7 +128,7 @@ class Mix:
             try:
                 await do()
             except ERRORS as error:
-                self.errors[f"{name}: {type(error).__name__}"] += 1
+                self._note_error(name, error)
             else:
                 self.counts[name] += 1
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import base64
 import json
 
 import pytest
 
+import millpond
+from millpond.testing import LocalCluster
 from millpond.wire.records.batch import unpacked_body
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.set_aside import intact_batches
@@ -59,3 +62,35 @@ async def test_the_command_counts_erases_and_leaves_events_without_the_key(millp
     assert [it.kind for it in events] == ["erase_started", "erase_finished"]
     assert "annabel" not in repr(events)
     cli.refusal("topic", "erase", topic, status=2)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+async def test_the_command_takes_keys_from_a_file_and_names_the_unmatched(
+    millpond_cluster, client, topic, encoding
+):
+    async with client.producer() as producer:
+        await producer.send_many(topic, [b"v"] * 3, keys=["zoë".encode(), b"bob", b"cy"])
+    done = Cli(millpond_cluster.bootstrap).run(
+        *("topic", "erase", topic, "--keys-from", "-", "--key", "cy", "-o", "json"),
+        stdin="zoë\r\n\r\nBob\r\n".encode(encoding),
+    )
+    erased = json.loads(done.stdout)
+    assert (erased["by_key"], erased["unmatched"]) == ({"zoë": 1, "Bob": 0, "cy": 1}, ["Bob"])
+    assert b"Bob" in done.stderr
+    assert [row[2] for row in await read(client, topic)] == [b"bob"]
+
+
+@pytest.mark.parametrize("brokers", [1, 3])
+async def test_a_paused_key_leaves_the_metadata_of_every_voter(brokers):
+    paused, resumed, other = keys = b"paused@example.org", b"resumed@example.org", b"other@example.org"
+    with LocalCluster(brokers) as cluster:
+        async with millpond.connect(cluster.bootstrap) as client:
+            await client.admin.create_topic("hooks", partitions=1)
+            await client.admin.alter_queue("hooks", "deliver", order="key")
+            await client.admin.pause_queue("hooks", "deliver", keys=keys)
+            await client.admin.erase("hooks", keys=[b"nobody"])  # now the snapshots have the keys too
+            await client.admin.resume_queue("hooks", "deliver", keys=[resumed])
+            assert all(holders(cluster, base64.b64encode(key)) for key in keys)
+            await client.admin.erase("hooks", keys=[paused, resumed])
+            left = [key for key in keys if holders(cluster, key) or holders(cluster, base64.b64encode(key))]
+            assert left == [other]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import os
 import shutil
 
 import pytest
@@ -69,13 +70,50 @@ async def test_the_next_snapshot_lacks_the_key_and_restores_all_else(shop, new, 
     assert await work_off(new) == KEPT
 
 
-async def test_a_file_is_not_used_again_for_another_topic_even_if_the_erased_one_is_deleted(shop, store):
+async def test_only_the_files_with_erased_records_are_stored_again(shop, new, store, monkeypatch):
+    monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 50_000)
+    await shop.admin.create_topic("visits", partitions=2)
+    async with shop.producer() as producer:
+        for run in range(6):
+            for partition in (0, 1):
+                await producer.send("visits", os.urandom(20_000), key=b"bob", partition=partition)
+            await producer.send("other", os.urandom(20_000))
+            if run == 2:
+                await producer.send("visits", SECRET, key=b"cy", partition=1)
+            before = await back_up(shop, store, topics=["visits", "other"])
+    (holder,) = await places_of_secret(store, before)
+    await shop.admin.erase("visits", keys=[b"nobody"])
+    assert (await back_up(shop, store, topics=["visits", "other"])).new_bytes == 0
+    await shop.admin.erase("visits", keys=[b"cy"])
+    saved = await back_up(shop, store, topics=["visits", "other"])
+    old, files = [(await read_snapshot(store, it.id)).files for it in (before, saved)]
+    assert (await places_of_secret(store, saved), old - files) == ([], {holder})
+    assert 40_000 < saved.new_bytes < 41_000
+    await restore(new, store)
+    for topic in ("visits", "other"):
+        assert sorted(await records(new, topic)) == sorted(await records(shop, topic))
+
+
+async def test_a_trimmed_record_leaves_the_files_with_the_next_erase(shop, store):
+    await back_up(shop, store, topics=["events"])
+    await shop.admin.trim_topic("events", before=7, partition=0)
+    await shop.admin.erase("events", keys=[b"ann"])
+    assert await places_of_secret(store, await back_up(shop, store, topics=["events"])) == []
+
+
+@pytest.mark.parametrize("topics_max", [0, 100])
+async def test_a_shared_file_is_replaced_even_if_the_erased_topic_is_deleted(
+    shop, new, store, monkeypatch, topics_max
+):
+    monkeypatch.setattr("millpond.backup._pieces.TOPICS_MAX", topics_max)
     await back_up(shop, store)
     await erase_ann(shop)
     for topic in ("events", "hooks"):
         await shop.admin.delete_topic(topic)
     saved = await back_up(shop, store, topics=["other"])
-    assert (await places_of_secret(store, saved), saved.new_records) == ([], 1)
+    assert (await places_of_secret(store, saved), saved.new_bytes > 0) == ([], not topics_max)
+    await restore(new, store)
+    assert await records(new, "other") == await records(shop, "other")
 
 
 async def test_a_restore_of_an_older_snapshot_says_to_erase_again(shop, new, store):
@@ -139,7 +177,7 @@ async def test_an_erase_during_a_run_leaves_working_queues_and_holds_for_the_nex
     assert await work_off(new) == KEPT
 
 
-async def test_a_loss_is_still_found_by_the_run_that_copies_everything_again(tmp_path, store):
+async def test_a_loss_is_still_found_by_the_run_after_an_erase(tmp_path, store):
     data = tmp_path / "broker"
     async with serving(data) as broker, millpond.connect(broker.address) as shop:
         await fill(shop)
@@ -149,7 +187,7 @@ async def test_a_loss_is_still_found_by_the_run_that_copies_everything_again(tmp
             await producer.send("other", b"lost")
         before = await back_up(shop, store)
     async with serving(tmp_path / "earlier") as broker, millpond.connect(broker.address) as shop:
-        await erase_ann(shop)
+        await shop.admin.erase("other", keys=[b"ann"])
         await back_up(shop, store, keep=1)
     assert (tmp_path / "backups" / "snapshots" / f"{before.id}.keep").exists()
 

@@ -207,3 +207,26 @@ def test_the_question_before_deleting_a_topic_names_its_groups_and_unfinished_me
     button(page, "Delete").click()
     expect(dialog(page)).to_contain_text("This deletes 8 messages")
     expect(dialog(page)).not_to_contain_text(FOREIGN)
+
+
+def test_a_key_is_erased_on_the_page_of_its_topic_and_the_lag_is_then_an_estimate(console, gateway):
+    topic = gateway.topic(partitions=1)
+    gateway.ok(
+        "POST", f"/v1/topics/{topic}/messages", [{"key": key, "value": 1} for key in ("ann", "bob", "ann")]
+    )
+    gateway.ok("POST", f"/v1/groups/{topic}/reset", {"topic": topic, "to": "beginning"})
+    page = console.open(f"topics/{topic}")
+    button(page, "Erase a key").click()
+    dialog(page).get_by_label("Key", exact=True).fill("ann")
+    button(dialog(page), "Count its records").click()
+    expect(dialog(page)).to_contain_text("2 records")
+    dialog(page).get_by_label("To confirm").fill(topic)
+    button(dialog(page), "Erase key").click()
+    expect(dialog(page)).to_be_hidden()
+    left = gateway.ok("POST", f"/v1/topics/{topic}/erase", {"keys": ["ann", "bob"], "dry_run": True})
+    assert (left["by_key"], left["unmatched"]) == ({"ann": 0, "bob": 1}, ["ann"])
+    tab(page, "Consumers").click()
+    expect(rows(page).first).to_contain_text("≈3")
+    rows(page).first.get_by_role("link").first.click()
+    expect(page.get_by_role("heading", level=1)).to_have_text(topic)
+    expect(page.get_by_text("≈3")).to_have_count(2)

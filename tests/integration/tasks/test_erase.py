@@ -9,6 +9,7 @@ import pytest
 from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownJob
 from millpond.tasks import App, JobCancelled, JobFailed, current
 from millpond.tasks._erasure import _ClusterLogs
+from millpond.tasks._rules.erasure_search import Wanted
 from millpond.testing import LocalCluster
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -293,6 +294,28 @@ def test_a_call_that_names_nobody_is_rejected(app, wanted):
 def test_an_app_in_a_directory_rejects_an_erase(tmp_path):
     with closing(App("shop", directory=tmp_path)) as app, pytest.raises(InvalidRequest):
         app.erase(["one"])
+
+
+def test_one_call_erases_several_customers_and_names_what_it_has_not_found(app, brokers, ann, bob):
+    bill = app.task(name="bill")(lambda customer: None)
+    refund = app.task(name="refund")(lambda payer: None)
+    *jobs, kept = bill.enqueue(ann), bill.enqueue(17), refund.enqueue(bob), bill.enqueue("cy")
+    fields = [f"customer={ann}", "customer=17.0", "customer=Cy", f"payer={bob}"]
+    for dry_run in (True, False):
+        erasure = app.erase(["no-job"], field=fields, dry_run=dry_run)
+        assert (set(erasure.jobs), erasure.unmatched) == ({it.id for it in jobs}, ("no-job", "customer=Cy"))
+    assert (list(states(app)), files_with(brokers, ann), files_with(brokers, bob)) == ([kept.id], [], [])
+
+
+def test_an_erase_reads_each_record_once(app, ann, bob):
+    bill = app.task(name="bill")(lambda customer: None)
+    with working(app):
+        for job in [bill.enqueue(customer) for customer in (ann, *[bob] * 20)]:
+            job.result(WAIT_SECONDS)
+    with patch.object(Wanted, "fields_of", autospec=True, side_effect=Wanted.fields_of) as reading:
+        app.erase(field=f"customer={ann}")
+    of_bob = [it for it in reading.call_args_list if bob.encode() in bytes(it.args[1].arguments)]
+    assert len(of_bob) == 2 * 20  # a message and a status
 
 
 def test_a_customer_whose_id_differs_only_in_case_is_kept(app):

@@ -143,6 +143,10 @@ class SimMetadataLog:
 
         return unsubscribe
 
+    @property
+    def stored_from(self) -> int:
+        return self._image.version  # its entries are on no broker's disk
+
     def committed(self, from_index: int) -> Iterator[CommittedEntry]:
         entries = self._voters.entries_after(from_index - 1)
         return (committed_entry(entry) for entry in entries if entry.index <= self._image.version)

@@ -18,7 +18,7 @@ from millpond._jobs.status import JOB, decode_status
 from millpond.errors import OperationTimeout
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.erasing import erase_jobs
-from millpond.tasks._rules.erasure_search import Search
+from millpond.tasks._rules.erasure_search import Search, Wanted
 from millpond.tasks._rules.pauses import skip_failure
 from tests.sim.tasks import ordered
 from tests.sim.tasks.judge import require
@@ -42,23 +42,25 @@ class Logs:
     """What a broker does for an erasure, on the run's own copy of the state log."""
 
     def __init__(self, run, process):
-        self.run, self.process = run, process
+        self.run, self.process, self.read_to = run, process, 0
 
     async def read(self, search):
         await self.process.pause()
         for (lane, key), message in list(self.run.world.port.messages.items()):
             search.see_message(lane, key.encode(), message.sent.value)
         await self.process.pause()
-        for partition, key, value in list(self.run.log.values()):
-            search.see_state(partition, key.encode(), value)
+        for offset, (partition, key, value) in list(self.run.log.items()):
+            if offset >= self.read_to:
+                search.see_state(partition, key.encode(), value)
+                self.read_to = offset + 1
 
     async def state_ends(self):
         await self.process.pause()
         return dict.fromkeys(range(3), next(self.run.offsets))
 
-    async def remove(self, search, state_ends):
+    async def remove(self, found, state_ends):
         run, messages = self.run, self.run.world.port.messages
-        for name in [(lane, key) for lane, keys in search.messages.items() for key in sorted(keys)]:
+        for name in [(lane, key) for lane, keys in found.messages.items() for key in sorted(keys)]:
             if (message := messages.pop(name, None)) is not None:
                 call = decode_call(message.sent.value)
                 require(key_of(call) == 0, KEPT, name)
@@ -66,7 +68,7 @@ class Logs:
         await self.process.pause()
         latest = {key: offset for offset, (_, key, _) in run.log.items()}
         for offset, (partition, key, _) in list(run.log.items()):
-            if (partition, key) in search.keys and offset < state_ends[partition]:
+            if (partition, key) in found.keys and offset < state_ends[partition]:
                 require(latest[key] != offset, KEPT, key)
                 del run.log[offset]
                 run.world.counts["erased records"] += 1
@@ -126,7 +128,9 @@ class Run(ordered.Run):
         known = set(self.wanted)
         owners = {self.world.port.owner.partition_of(f"job:{it}"): str(it) for it in range(50)}
         with suppress(OperationTimeout):
-            await erase_jobs(jobs, Search((), "key=0"), Logs(self, jobs.port), [*map(owners.get, range(3))])
+            await erase_jobs(
+                jobs, Search(Wanted((), ["key=0"])), Logs(self, jobs.port), [*map(owners.get, range(3))]
+            )
             self.erased = known
             for _, key, value in self.log.values():
                 self.check_gone(key, value)

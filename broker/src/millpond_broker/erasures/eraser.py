@@ -18,9 +18,16 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond.wire.jobs import is_state_of_app
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
+from millpond_broker.core.metadata.commands import (
+    Barrier,
+    BeginErasure,
+    ConfirmErasure,
+    ErasedLog,
+    RecordErasureTrims,
+)
 from millpond_broker.core.metadata.erasures import SET_ASIDE_MAX, WEIGHT_MAX, weight_of
-from millpond_broker.core.metadata.image import Erasure, MetadataImage
+from millpond_broker.core.metadata.image import BrokerState, Erasure, MetadataImage
+from millpond_broker.erasures.counts import Counts
 from millpond_broker.metadata.mapper import escaped
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -38,6 +45,8 @@ ROUND_BACKOFF: Final = Backoff.doubling(0.05, 5.0)
 """The pause after a round that has left work. Any change of the metadata ends it."""
 TRIM_SECONDS_MAX: Final = 2.0
 """How long one round waits for the followers of a coordinator to trim their logs."""
+BARRIERS_MAX: Final = 8
+"""How many empty commands one round proposes, so that the voter here takes snapshots."""
 
 
 @dataclass(slots=True)
@@ -45,7 +54,6 @@ class _Progress:
     """What this broker has done for one erasure."""
 
     cleaned: set[Key] = field(default_factory=set)
-    records: Counter[Key] = field(default_factory=Counter)
     rewritten_bytes: int = 0
     trim_ends: dict[MachineHost, int] = field(default_factory=dict)
     """The log starts that the coordinators here were asked to reach."""
@@ -62,6 +70,7 @@ class Eraser:
         broker_id: int,
     ) -> None:
         """`hosts` returns the coordinators on this broker whose logs hold user data."""
+        self.counts: Final = Counts()
         self._metadata = metadata
         self._partitions = partitions
         self._hosts = hosts
@@ -78,7 +87,9 @@ class Eraser:
             tasks.create_task(self._repeat(self._erase), name="erasures")
 
     async def begin(self, command: BeginErasure) -> int:
-        """Store an erasure, and return its number. Raises InvalidRequest, and as `Metadata.propose`."""
+        """Store an erasure, and return its number. Raises InvalidRequest, BrokerNotReady while too many are
+        unfinished, and as `Metadata.propose`.
+        """
         _check_beginning(self._metadata.image, command)
         number = await self._metadata.propose(command)
         assert isinstance(number, int), "the result is the command's index"
@@ -172,8 +183,14 @@ class Eraser:
                 self._obstacles[partition.key] = (
                     error.reason if isinstance(error, BrokerNotReady) else str(error)
                 )
+        # A voter needs new commands for the two snapshots after which its files lack the paused keys.
+        log = self._metadata.log
+        for attempt in range(BARRIERS_MAX):
+            if log.stored_from < erasures[-1].number:
+                await self._metadata.propose(Barrier())
+                await asyncio.sleep(ROUND_BACKOFF.pause_s(attempt))
         for erasure in erasures:
-            if not erasure.untrimmed:
+            if not erasure.untrimmed and log.stored_from >= erasure.number:
                 await self._confirm_if_finished(erasure)
 
     async def _clean(self, partition: Partition, erasures: list[Erasure]) -> None:
@@ -193,19 +210,20 @@ class Eraser:
         compacts = is_state_of_app(partition.name.topic) and log.options.compaction is not None
         if compacts and partition.stable_end < erasing.end and not self._partitions.is_in_sync(partition):
             raise BrokerNotReady(reason="this replica is catching up")
-        progress = {erasure.number: self._progress_of(erasure) for erasure in erasures}
+        # The pass also serves the erasures that have begun during this round.
+        known = {it.number: it for it in self._metadata.image.erasures}
 
         def count(segment: CleanedSegment) -> None:
-            for number, records in segment.erased:
-                if number in progress:
-                    progress[number].records[partition.key] += records
+            for (number, digest), records in segment.erased:
+                if number in known:
+                    self.counts.of(known[number])[partition.key, digest] += records
             self._progress_of(erasures[0]).rewritten_bytes += segment.size_bytes
 
         await self._partitions.cleaner.erase(partition, erasing, count)
         if compacts:
             await self._partitions.cleaner.clean(partition, is_forced=True)
-        for each in progress.values():
-            each.cleaned.add(partition.key)
+        for erasure in erasures:
+            self._progress_of(erasure).cleaned.add(partition.key)
 
     async def _confirm_if_finished(self, erasure: Erasure) -> None:
         if self._uncleaned(erasure):
@@ -214,13 +232,17 @@ class Eraser:
         copies = await self._partitions.other_copies(
             {log.topic_id for log in (*erasure.logs, *erasure.trims)}
         )
-        records = tuple(progress.records[log.topic_id, log.partition] for log in erasure.logs)
+        by_log = Counter[Key]()
+        for (key, _), count in self.counts.of(erasure).items():
+            by_log[key] += count
+        records = tuple(by_log[log.topic_id, log.partition] for log in erasure.logs)
         set_aside = tuple(
             f"{escaped(str(path))} on broker {self._broker_id}" for path in copies[:SET_ASIDE_MAX]
         )
         await self._metadata.propose(
             ConfirmErasure(erasure.number, self._broker_id, records, progress.rewritten_bytes, set_aside)
         )
+        self.counts.forget_up_to(erasure.number)
 
 
 def _check_beginning(image: MetadataImage, command: BeginErasure) -> None:
@@ -232,9 +254,10 @@ def _check_beginning(image: MetadataImage, command: BeginErasure) -> None:
     if not all(it.ends for it in command.topics):
         raise InvalidRequest(reason="an erasure needs an end for each partition")
     if key_count + sum(weight_of(it) for it in image.erasures if it.waiting) > WEIGHT_MAX:
-        raise InvalidRequest(
-            reason="too many erasures are unfinished; wait for them, and start or forget the stopped brokers"
-        )
+        waited_for = {broker for it in image.erasures for broker in it.waiting}
+        if all(image.brokers[it].state is BrokerState.RUNNING for it in waited_for & image.brokers.keys()):
+            raise BrokerNotReady(reason="too many erasures are unfinished")
+        raise InvalidRequest(reason="too many erasures are unfinished; start or forget the stopped brokers")
 
 
 def _is_trimmed(log: Log, erasure: Erasure, key: Key) -> bool:

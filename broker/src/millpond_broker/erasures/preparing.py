@@ -8,7 +8,7 @@ from collections.abc import Collection
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
-from millpond.wire.erasures import Covered, Erasing, digests_of
+from millpond.wire.erasures import Covered, Erasing, digests_of, keys_by_digest
 from millpond.wire.errors import InvalidRequest, UnknownTopic
 from millpond.wire.jobs import is_state_of_app
 from millpond.wire.partitioner import KEY_HASHES
@@ -85,15 +85,19 @@ class Preparing:
         self._queues = queues
         self._clock = clock
 
-    async def count(self, topic_id: bytes, number: int, keys: Collection[bytes]) -> int:
-        """Return how many records of a partition have these keys."""
+    async def count(self, topic_id: bytes, number: int, keys: Collection[bytes]) -> Counter[bytes]:
+        """Return how many records of a partition have each of these keys."""
         erasable_topic(self._metadata.image, topic_id)
         partition = self._partitions.find(topic_id, number)
         log, leader = partition.leading()
         covered = Covered(1, topic_id, digests_of(keys, topic_id), log.log_end, leader.config.leader_epoch)
         found: list[CleanedSegment] = []
         await self._partitions.cleaner.erase(partition, Erasing((covered,)), found.append, is_dry=True)
-        return sum(dict(segment.erased).get(covered.number, 0) for segment in found)
+        by_digest = keys_by_digest(keys, topic_id)
+        counts = Counter[bytes]()
+        for segment in found:
+            counts.update({by_digest[digest]: records for (_, digest), records in segment.erased if digest})
+        return counts
 
     async def prepare(self, topic_id: bytes, number: int, keys: Collection[bytes]) -> Prepared:
         """Make sure that no queue or table needs the records of these keys, up to the returned offset."""

@@ -80,6 +80,10 @@ class MetadataLog(Protocol):
     def leader(self) -> int | None:
         """The leader of the voters as far as this broker knows, to which proposals are sent."""
 
+    @property
+    def stored_from(self) -> int:
+        """No file of this broker has a command or an image from before this index (rule E4)."""
+
     async def propose(
         self,
         command: Command,

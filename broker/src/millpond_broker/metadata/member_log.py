@@ -221,6 +221,10 @@ class MemberLog:
         known_to_voter = None if self._voter is None else self._voter.leader
         return self._observer.leader if known_to_voter is None else known_to_voter
 
+    @property
+    def stored_from(self) -> int:
+        return self._image.version if self._voter is None else self._voter.stored_from
+
     async def propose(
         self,
         command: Command,

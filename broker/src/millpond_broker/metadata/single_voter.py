@@ -142,6 +142,10 @@ class SoloMetadataLog(VoterLogBase):
     def leader(self) -> int | None:
         return self._broker_id
 
+    @property
+    def stored_from(self) -> int:
+        return self._store.stored_from
+
     async def barrier(self, timeout: float) -> int:
         # A single voter has applied everything that it has reported.
         if self._failure is not None:
@@ -245,7 +249,7 @@ class SoloMetadataLog(VoterLogBase):
         image = self._image
         has_many_entries = store.raft_log.last_index > self._compact_index_at
         has_many_bytes = store.raft_log.size_bytes > self._compact_bytes_at
-        if not has_many_entries and not has_many_bytes:
+        if not has_many_entries and not has_many_bytes and not store.has_past_of(image):
             return
         try:
             await self._run_blocking(lambda: store.compact(_make_snapshot(store, image)))

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.raft_log import RAFT_LOG_FILE, Base, Entry, EntryKind, RaftLog
 from millpond_broker.metadata.raft_log_records import RaftLogDamaged
 from millpond_broker.metadata.snapshots import (
@@ -94,6 +95,20 @@ class Store:
     """The snapshot to start from. The Raft log has the entries after it."""
     damaged_snapshots: tuple[int, ...] = ()
     """Snapshots that could not be read but were not needed."""
+    stored_from: int = field(init=False)
+    """The index of the oldest entry or snapshot on disk. Any thread may read it."""
+
+    def __post_init__(self) -> None:
+        self._note_oldest()
+
+    def _note_oldest(self) -> None:
+        self.stored_from = min([self.raft_log.first_index, *snapshot_indexes(self.files, self.home)])
+
+    def has_past_of(self, image: MetadataImage) -> bool:
+        """Whether a snapshot of this image is due, because files are older than its last erasure
+        (rule E4).
+        """
+        return self.stored_from < image.last_erasure < image.version
 
     @classmethod
     def open(cls, files: Files, directory: Path) -> Store:
@@ -124,6 +139,7 @@ class Store:
             self.raft_log.delete_to(max(self.raft_log.first_index, previous.last_index - 1))
             kept.add(previous.last_index)
         remove_other_snapshots(self.files, self.home, kept)
+        self._note_oldest()
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace everything here by another voter's snapshot; the term and the vote stay. Durable when it
@@ -136,6 +152,7 @@ class Store:
         self.snapshot = snapshot
         with suppress(OSError):  # the snapshot is installed, and the next compaction deletes the others
             remove_other_snapshots(self.files, self.home, {snapshot.last_index})
+            self._note_oldest()
 
 
 def _match_snapshot_to_raft_log(files: Files, home: Path, raft_log: RaftLog) -> Store:

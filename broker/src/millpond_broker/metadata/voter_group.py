@@ -194,6 +194,10 @@ class GroupMetadataLog(VoterLogBase):
         except TimeoutError:
             raise OperationTimeout(what="barrier", timeout=timeout) from None
 
+    @property
+    def stored_from(self) -> int:
+        return self._thread.stored_from
+
     def committed(self, from_index: int) -> Iterator[CommittedEntry]:
         if from_index < self._committed_from:
             raise LookupError(f"entries begin at {self._committed_from}, not {from_index}")

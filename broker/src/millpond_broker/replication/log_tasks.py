@@ -465,7 +465,8 @@ class LogWork:
         partition.damage.is_gone = False
         partition.damage.lost_records = self.inventory.lost(directory.name)
         report = log.recovery
-        if missing is not None:
+        # A crash just before a new segment is created leaves an empty range, and no offset is skipped.
+        if missing is not None and missing.resumes_at > missing.lost.first_offset:
             event(_log, logging.WARNING, "log_incomplete", log=str(directory), **missing.lost._asdict())
         if report.cut_bytes or report.corruption is not None:
             event(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import groupby
 from typing import Any, Final
 
@@ -39,7 +39,7 @@ class ErasureService:
             "Prepare": unary(pb.ErasedKeys, self._prepare, CHANGE_BYTES_MAX),
             "ForgetReasons": unary(pb.ForgetReasonsRequest, self._forget_reasons, CHANGE_BYTES_MAX),
             "Begin": unary(pb.BeginErasureRequest, self._begin, CHANGE_BYTES_MAX),
-            "List": unary(pb.ListErasuresRequest, self._list),
+            "List": unary(pb.ListErasuresRequest, self._list, CHANGE_BYTES_MAX),
         }
 
     def _checked_keys(self, keys: Iterable[bytes]) -> dict[bytes, None]:
@@ -50,15 +50,14 @@ class ErasureService:
 
     async def _count(self, request: pb.ErasedKeys) -> pb.ErasedCount:
         keys = self._checked_keys(request.keys)
-        count = await self._broker.before_erasures().count(request.topic_id, request.partition, keys)
-        return pb.ErasedCount(count=count)
+        counts = await self._broker.before_erasures().count(request.topic_id, request.partition, keys)
+        return pb.ErasedCount(count=counts.total(), by_key=_by_index(request.keys, counts))
 
     async def _cancel_scheduled(self, request: pb.EraseScheduledRequest) -> pb.ErasedCount:
         keys = self._checked_keys(request.keys)
         log = await self._broker.schedules().log_at(request.partition)
-        return pb.ErasedCount(
-            count=await cancel_keys(log, set(request.topic_ids), keys, is_dry=request.dry_run)
-        )
+        counts = await cancel_keys(log, set(request.topic_ids), keys, is_dry=request.dry_run)
+        return pb.ErasedCount(count=counts.total(), by_key=_by_index(request.keys, counts))
 
     async def _prepare(self, request: pb.ErasedKeys) -> pb.PreparedErasure:
         keys = self._checked_keys(request.keys)
@@ -97,11 +96,22 @@ class ErasureService:
         of_topic = [it for it in image.erasures if request.topic_id in (it.logs[0].topic_id, b"")]
         erasures = [it for it in of_topic if it.number >= request.first]
         remaining = dict.fromkeys(line for it in erasures for line in self._broker.eraser().remaining(it))
+        counts = (
+            self._broker.eraser().counts.since(request.topic_id, request.first) if request.counted else {}
+        )
         return pb.ListErasuresResponse(
+            counts=[
+                pb.CountedLog(topic_id=topic_id, partition=number, by_key=_by_index(request.counted, of_log))
+                for (topic_id, number), of_log in counts.items()
+            ],
             erasures=[_listed(it, with_keys=request.with_keys) for it in erasures],
             remaining=list(remaining)[:REMAINING_MAX],
             last=0 if request.topic_id else image.last_erasure,
         )
+
+
+def _by_index(keys: Iterable[bytes], counts: Mapping[Any, int]) -> dict[int, int]:
+    return {index: counts[key] for index, key in enumerate(keys) if key in counts}
 
 
 def _listed(erasure: Erasure, *, with_keys: bool) -> pb.ListedErasure:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, Container
 from typing import Final
 
@@ -16,32 +17,32 @@ PRODUCING_SECONDS: Final = 0.2
 
 async def cancel_keys(
     log: ScheduledLog, topic_ids: Collection[bytes], keys: Container[bytes] | None, *, is_dry: bool
-) -> int:
-    """Cancel the messages with these keys, or with any for None, and return how many. Those that are being
+) -> Counter[bytes | None]:
+    """Cancel the messages with these keys, or with any for None, and count them by key. Those that are being
     produced are in their topics when this returns. Raises as `MachineHost.ask`. The caller sets the deadline.
     """
     machine = log.messages
     end = machine.next_offset
-    count = 0
+    counts = Counter[bytes | None]()
     may_have_more = any(map(machine.targets_of, topic_ids))
     while may_have_more:
         may_have_more = False
         async for page in _pages(log):
             # The next run of a cron schedule has a new number.
             entries = [
-                machine.find_by_number(it.topic_id, it.due_ms, number)
+                (it.key, machine.find_by_number(it.topic_id, it.due_ms, number))
                 for number, it in page.items()
                 if it.topic_id in topic_ids and (keys is None or it.key in keys) and (number < end or it.cron)
             ]
-            pending = list(filter(None, entries))
-            count += len(pending)
+            pending = [entry for _, entry in entries if entry]
+            counts.update(key for key, entry in entries if entry)
             if pending and not is_dry:
                 records = log.records(entry.offset for entry in pending)
                 await log.ask(Remove(pending, [len(records[entry.offset]) for entry in pending]))
             may_have_more |= len(pending) < len(entries) and not is_dry
         if may_have_more:
             await asyncio.sleep(PRODUCING_SECONDS)
-    return count
+    return counts
 
 
 async def cancel_all(log: ScheduledLog) -> set[bytes]:

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond.wire.erasures import Erasing, without_records
+from millpond.wire.erasures import Cause, Erasing, without_records
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import Batch
@@ -100,8 +100,8 @@ class CleanedSegment(NamedTuple):
     next_offset: int
     size_bytes: int
     size_bytes_before: int
-    erased: tuple[tuple[int, int], ...] = ()
-    """The numbers of erasures, each with how many records it has removed."""
+    erased: tuple[tuple[Cause, int], ...] = ()
+    """How many records were erased for each cause."""
 
 
 class CleaningReport(NamedTuple):
@@ -178,7 +178,7 @@ def _erase(
     """Rewrite each segment that has erased records (rule E3). End early at such a segment if it is not
     sealed.
     """
-    counts = Counter[int]()
+    counts = Counter[Cause]()
 
     def filtered(batch: Batch) -> Batch:
         erased = erasing.erased_in(batch, job.dirty_from)

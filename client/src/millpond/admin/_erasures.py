@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from millpond._core.backoff import Deadline
@@ -16,12 +18,15 @@ from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.erasures import ERASURE_SECONDS_MAX, KEY_BYTES_MAX, KEYS_MAX
-from millpond.wire.errors import ErasureIncomplete, InvalidConfig, InvalidRequest
+from millpond.wire.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownTopic
 from millpond.wire.jobs import is_queue_of_app, is_state_of_app
+from millpond.wire.mqtt_rights import MESSAGES, RETAINED
 
 POLL_SECONDS: Final = 0.2
 BROKER_DOWN_SECONDS: Final = 10.0
 """How long a call still waits for the other brokers once one is down."""
+PARTS_AT_ONCE: Final = 4
+"""How many erasures one call has under way. The cluster has room for a few more."""
 
 Begun: TypeAlias = Sequence[calls.Started]
 
@@ -38,10 +43,34 @@ class Erasure:
     """The size of the segments that were written again, on all brokers together."""
     remaining: tuple[str, ...] = ()
     """What is left to do, with one line for each broker. Empty once the erase is complete."""
+    by_key: dict[bytes, int] = field(default_factory=dict)
+    """For each key, the number of its records and scheduled messages. It is known once the erase is
+    complete.
+    """
+    kept: tuple[str, ...] = ()
+    """What has to stay of the keys, in words."""
+
+    @property
+    def unmatched(self) -> tuple[bytes, ...]:
+        """The keys for which nothing was found. They may be misspelled, or have been erased before."""
+        return tuple(key for key, count in self.by_key.items() if not count)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return dict_of(self)
+        """Return the object that the command line prints as JSON. Keys that are not UTF-8 are escaped."""
+        by_key = {key.decode(errors="backslashreplace"): count for key, count in self.by_key.items()}
+        return dict_of(self) | {"by_key": by_key, "unmatched": [key for key in by_key if not by_key[key]]}
+
+
+def _sum_of(first: Erasure, second: Erasure) -> Erasure:
+    by_key = Counter(first.by_key)
+    by_key.update(second.by_key)
+    return Erasure(
+        records=first.records + second.records,
+        scheduled=first.scheduled + second.scheduled,
+        rewritten_bytes=first.rewritten_bytes + second.rewritten_bytes,
+        remaining=second.remaining,
+        by_key=dict(by_key),
+    )
 
 
 class ErasureAdmin:
@@ -61,8 +90,9 @@ class ErasureAdmin:
         """Erase all records with these keys from a topic, and from every broker's disk.
 
         This covers the topic's priorities, dead letters, scheduled messages and failure reasons. Unfinished
-        messages are dropped. Other records keep their offsets, and the keys' later records are kept. In a
-        compacted topic, each key gets a tombstone. An interrupted call can be repeated.
+        messages are dropped, and paused keys are resumed. Other records keep their offsets, and the keys'
+        later records are kept. In a compacted topic, each key gets a tombstone. For `mqtt.messages`, the
+        retained messages are erased too. An interrupted call can be repeated.
 
         Args:
             topic: The name of an existing topic.
@@ -73,7 +103,7 @@ class ErasureAdmin:
             timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
 
         Returns:
-            What was erased, or would be in a dry run.
+            What was erased, or would be in a dry run. Check its `unmatched` for misspelled keys.
 
         Raises:
             ErasureIncomplete: A broker is down, the timeout has passed, or files that were set aside may hold
@@ -88,11 +118,28 @@ class ErasureAdmin:
             raise InvalidConfig(key="keys", reason="needs at least one key")
         deadline = self._connection.deadline(timeout)
         await self._check_erasable(topic, timeout)
-        if not dry_run:
-            return await self._finish_erasures(
-                [await self._begin_erasure(topic, distinct, deadline)], deadline, progress
-            )
-        return await self._count_erasure(topic, distinct, deadline)
+        by_topic: dict[str, Collection[bytes]] = {topic: distinct}
+        if topic == MESSAGES:
+            with suppress(UnknownTopic):  # only keys with a retained message are to get a tombstone
+                await self._connection.topic(RETAINED, deadline)
+                by_topic[RETAINED] = (await self._count_erasure(RETAINED, distinct, deadline)).by_key
+        kept = tuple(
+            f"each key stays in a tombstone of {name}, until compaction removes it"
+            for name, its in by_topic.items()
+            if its and self._connection.view.topics[name].compacted
+        )
+        total = Erasure(by_key=dict.fromkeys(sorted(distinct), 0))
+        parts = [(name, part) for name, its in by_topic.items() for part in _parts_of(its)]
+        while parts:
+            now, parts = parts[:PARTS_AT_ONCE], parts[PARTS_AT_ONCE:]
+            if dry_run:
+                for name, part in now:
+                    total = _sum_of(total, await self._count_erasure(name, part, deadline))
+                continue
+            begun = [await self._begin_erasure(name, part, deadline) for name, part in now]
+            waiting_keys = sum(len(part) for _, part in parts)
+            total = _sum_of(total, await self._finish_erasures(begun, deadline, progress, waiting_keys))
+        return replace(total, kept=kept)
 
     async def _check_erasable(self, topic: str, timeout: Duration) -> None:
         # A cluster that cannot be reached at all gets the client's usual timeout.
@@ -108,8 +155,14 @@ class ErasureAdmin:
             raise InvalidRequest(reason=f"{topic!r} is a part of {owner!r}; erase the keys from that topic")
 
     async def _count_erasure(self, topic: str, keys: Collection[bytes], deadline: Deadline) -> Erasure:
-        counts = [await calls.count(self._connection, topic, part, deadline) for part in _parts_of(keys)]
-        return Erasure(records=sum(it for it, _ in counts), scheduled=sum(it for _, it in counts))
+        total = Erasure()
+        for part in _parts_of(keys):
+            records, scheduled = await calls.count(self._connection, topic, part, deadline)
+            counted = Erasure(
+                records=records.total(), scheduled=scheduled.total(), by_key=records + scheduled
+            )
+            total = _sum_of(total, counted)
+        return total
 
     async def _begin_erasure(
         self,
@@ -127,9 +180,15 @@ class ErasureAdmin:
         ]
 
     async def _finish_erasures(
-        self, begun: Iterable[Begun], deadline: Deadline, progress: Callable[[Erasure], object] | None
+        self,
+        begun: Iterable[Begun],
+        deadline: Deadline,
+        progress: Callable[[Erasure], object] | None,
+        waiting_keys: int = 0,
     ) -> Erasure:
-        """Wait until all brokers have confirmed these erasures. Raises ErasureIncomplete."""
+        """Wait until all brokers have confirmed these erasures. `waiting_keys` are to follow after them.
+        Raises ErasureIncomplete.
+        """
         connection = self._connection
         erasures = [started for part in begun for started in part]
         has_seen_down = False
@@ -144,7 +203,7 @@ class ErasureAdmin:
             ]
             state = Erasure(
                 records=sum(it.records for it in found),
-                scheduled=sum(it.scheduled for it in erasures),
+                scheduled=sum(it.scheduled.total() for it in erasures),
                 rewritten_bytes=sum(it.rewritten_bytes for it in found),
                 remaining=tuple(
                     [await self._remaining_at(it, erasures, is_down=it in down) for it in waiting]
@@ -164,9 +223,15 @@ class ErasureAdmin:
         ]
         if files := sorted({path for it in found for path in it.set_aside}):
             left.append(f"these files may hold the records, and others' only copies: {', '.join(files)}")
+        if left and waiting_keys:
+            left.append(f"{waiting_keys:,} keys have not been erased at all, so repeat the erase")
         if left:
             raise ErasureIncomplete(remaining="; ".join(left))
-        return state
+        by_key = Counter[bytes]()
+        for started in erasures:
+            by_key.update(await calls.erased_by_key(connection, started))
+            by_key.update(started.scheduled)
+        return replace(state, records=max(state.records, by_key.total() - state.scheduled), by_key=by_key)
 
     async def _remaining_at(self, broker: int, erasures: Begun, *, is_down: bool) -> str:
         if is_down:

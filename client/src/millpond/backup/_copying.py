@@ -23,6 +23,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from crc32c import crc32c
+
 from millpond._core.backup import chains
 from millpond._core.backup.divergence import may_lose_records
 from millpond._core.backup.planning import fallback_copy, usable, within
@@ -153,7 +155,7 @@ class Earlier(NamedTuple):
     has_gone_back: bool = False
     """Whether the cluster is known to have lost records since those copies."""
     outdated: Mapping[str, TopicCopy] = {}
-    """By topic id, copies from before an erasure. They are not continued, but compared with their logs."""
+    """By topic id, copies from before an erasure. Their logs are read again, and only equal pieces stay."""
 
 
 class Copied(NamedTuple):
@@ -231,6 +233,10 @@ class Copier:
             for topic in earlier.outdated.values()
             for number, copy in enumerate(topic.partitions)
             if copy.pieces and copy.term != NO_TERM
+        }
+        self._old_pieces = {
+            place: {piece.start: piece for piece in copy.pieces if piece.file in earlier.files}
+            for place, copy in self._outdated.items()
         }
         self._commits = earlier.commits or CommitsSeen()
         self._logs: Logs = {}
@@ -479,6 +485,7 @@ class Copier:
         retention_ms = chains.tombstone_ms(topic.config)
         is_short = _is_short(self._copies[key], end)
         is_compared = self._is_compared(key)
+        old = self._old_pieces.get((topic.topic_id.hex(), key.partition), {})
         if self._has_later_epoch(key, self._copies[key], term):
             await self._note_loss(key)
             self._begin_anew(key, self._logs[key].log_start)
@@ -501,8 +508,10 @@ class Copier:
                     last_record=copy.last_record,
                     needs_proof=self._has_gone_back,
                     credit_bytes=SHORT_BYTES if is_short else CREDIT_BYTES,
+                    stops={piece.end for piece in old.values()},
                 ) as reader:
-                    await self._read(key, reader, min(SHORT_BYTES, PIECE_BYTES) if is_short else PIECE_BYTES)
+                    piece_bytes = min(SHORT_BYTES, PIECE_BYTES) if is_short else PIECE_BYTES
+                    await self._read(key, reader, piece_bytes, old)
                 cut.check(key, reader)
                 is_compared = True
                 if reader.is_unproven:
@@ -570,8 +579,13 @@ class Copier:
         has_same_leader = self._leaderships.get(key) == leadership_of(log)
         return has_same_leader and self._copies[key].end <= log.log_end
 
-    async def _read(self, key: TopicPartition, reader: RecordReader, piece_bytes: int) -> None:
-        """Store all that `reader` has. Raises _TombstoneLost before it stores anything behind such a gap."""
+    async def _read(
+        self, key: TopicPartition, reader: RecordReader, piece_bytes: int, old: Mapping[int, Piece]
+    ) -> None:
+        """Store all that `reader` has. `old` has the pieces from before an erasure, by their starts.
+
+        Raises _TombstoneLost before it stores anything behind such a gap.
+        """
         parts: list[bytes] = []
         start = size = 0
         began_ms = self._now_ms()
@@ -589,22 +603,25 @@ class Copier:
             start = start if parts else taken.start
             parts.append(taken.data)
             size += len(taken.data)
-            if size >= piece_bytes:
-                await self._store_piece(key, parts, start, reader)
+            if taken.end in reader.stops or size >= max(piece_bytes, old[start].size if start in old else 0):
+                await self._store_piece(key, parts, start, reader, old.get(start))
                 parts = []
                 size = 0
         if parts:
-            await self._store_piece(key, parts, start, reader)
+            await self._store_piece(key, parts, start, reader, old.get(start))
 
     async def _store_piece(
-        self, key: TopicPartition, parts: Sequence[bytes], start: int, reader: RecordReader
+        self, key: TopicPartition, parts: Sequence[bytes], start: int, reader: RecordReader, old: Piece | None
     ) -> None:
         end = reader.offset
         epoch = -1 if reader.last_epoch is None else reader.last_epoch
         copy = self._copies[key]
         is_stable = end <= self._logs[key].stable_end
         records = Records(key, parts, start, end, epoch, is_stable, after=copy)
-        piece = (await self._destination.add_records(records))._replace(epoch=epoch)
+        if old and (old.end, old.size, old.crc) == (end, sum(map(len, parts)), crc32c(b"".join(parts))):
+            piece = old
+        else:
+            piece = (await self._destination.add_records(records))._replace(epoch=epoch)
         self._copies[key] = replace(
             copy, end=end, pieces=(*copy.pieces, piece), last_record=reader.last_record
         )

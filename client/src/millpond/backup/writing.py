@@ -18,6 +18,7 @@ from millpond._core.backup import chains
 from millpond._core.backup.planning import durable, lacking, merged
 from millpond._core.backup.rights import HAS_WITHDRAWALS, IS_SECURED
 from millpond._core.backup.snapshot import (
+    ERASURES,
     Piece,
     Snapshot,
     TopicCopy,
@@ -52,6 +53,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond.wire.records.record import TopicPartition
+from millpond.wire.schedules import SCHEDULED_TOPIC
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -153,8 +155,8 @@ async def back_up(
     A partition that is damaged, or has no leader within the client's timeout, does not stop the backup. Check
     the result's `missing` field to see whether the snapshot is complete.
 
-    The first backup after an `admin.erase` copies everything again, so that its snapshot needs no file with
-    the erased records.
+    The first backup after an `admin.erase` reads that topic again, and replaces the files that have erased
+    records. Its snapshot needs none of them.
 
     If a partition's last copied record no longer matches the cluster's, the partition is copied again and the
     result has a note. The last snapshot from before that data loss is kept until you delete
@@ -285,16 +287,23 @@ class _BackupRun:
         """The snapshots that this run continues, the newest first."""
         self._last_erasure = 0
         """No leader serves what the cluster's erasures up to this number cover."""
+        self._erasures: dict[str, int] = {}
+        """By topic id, the last of those erasures."""
+        self._unchecked: Mapping[str, int | None] = {}
+        """The sizes of the earlier files, if their unused bytes may be erased records."""
 
     async def run(self, client: Client, progress: Progress, *, is_dry: bool) -> Saved:
         connection = client.connection
         await catch_up(connection, connection.deadline(None))
         last_erasure = (await erasures.of_cluster(connection)).last
-        earlier = await self._read_earlier_snapshots(last_erasure)
-        with suppress(OperationTimeout):  # then the next run copies everything again
+        await connection.newer_than(last_erasure - 1, connection.deadline(None))
+        erased = [it for it in connection.view.topics.values() if it.last_erasure]
+        by_topic = {it.topic_id.hex(): min(it.last_erasure, last_erasure) for it in erased}
+        earlier = await self._read_earlier_snapshots(last_erasure, by_topic)
+        with suppress(OperationTimeout):  # then the next run reads the erased topics again
             if last_erasure and not earlier.snapshots:
                 await wait_for_all_leaders(connection, last_erasure, connection.deadline(None))
-            self._last_erasure = last_erasure
+            self._last_erasure, self._erasures = last_erasure, by_topic
         copier = Copier(client, self, self._scope, snapshot_id=self._id, earlier=earlier, progress=progress)
         copied = await copier.run(is_dry=is_dry)
         stored = await calls.read_metadata(client.connection, client.connection.deadline(None))
@@ -304,9 +313,12 @@ class _BackupRun:
             **copied.snapshot.requests,
             HAS_WITHDRAWALS: stored.has_withdrawals,
             IS_SECURED: is_secured,
+            ERASURES: self._erasures,
         }
         snapshot = replace(copied.snapshot, requests=requests, last_erasure=self._last_erasure)
         if not is_dry:
+            if self._unchecked:
+                snapshot = await self._writer.without_unused_bytes(snapshot, self._unchecked)
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
             await self._store.remove(UNFINISHED)
         return Saved(
@@ -322,11 +334,10 @@ class _BackupRun:
             missing=tuple(gap.text for gap in snapshot.missing),
         )
 
-    async def _read_earlier_snapshots(self, last_erasure: int) -> Earlier:
+    async def _read_earlier_snapshots(self, last_erasure: int, by_topic: Mapping[str, int]) -> Earlier:
         """Read earlier snapshots and any unfinished run, to find which records are already copied.
 
-        Nothing from before the cluster's last erasure is used, for any topic. A file has pieces of many
-        topics, and also pieces that no snapshot names any more (rule E6).
+        A topic's copy from before its last erasure is outdated (rule E6).
         """
         found: list[Snapshot] = []
         names = await snapshots(self._store)
@@ -346,11 +357,19 @@ class _BackupRun:
         self._continued = tuple(found)
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
-        outdated = merged(snapshot for snapshot in found if snapshot.last_erasure != last_erasure)
-        found = [snapshot for snapshot in found if snapshot.last_erasure == last_erasure]
-        copies = merged(found)
+        topics = [
+            (topic, snapshot.requests.get(ERASURES, {}).get(topic.id) == by_topic.get(topic.id))
+            for snapshot in found
+            for topic in snapshot.topics.values()
+        ]
+        copies = merged(topic for topic, is_current in topics if is_current)
+        outdated = merged(topic for topic, is_current in topics if not is_current)
         sizes = await sizes_in(self._store, FILES)
-        pieces = [piece for topic in copies.values() for copy in topic.partitions for piece in copy.pieces]
+        if any(it.last_erasure != last_erasure for it in found) or (last_erasure and not self._continued):
+            self._unchecked = sizes
+        found = [snapshot for snapshot in found if snapshot.last_erasure == last_erasure]
+        every = *copies.values(), *outdated.values()
+        pieces = [piece for topic in every for copy in topic.partitions for piece in copy.pieces]
         pieces += [piece for snapshot in found for piece in snapshot.scheduled]
         if lost := lacking(pieces, sizes):
             which = min(lost) + (" and others" if len(lost) > 1 else "")
@@ -384,21 +403,23 @@ class _BackupRun:
                 await self._store.write(_keep_file(max(ends, key=ends.__getitem__)), b"")
 
     async def add_records(self, records: Records) -> Piece:
-        return await self._writer.add(records.parts, records.start, records.end)
+        topic_id = self._scope.topics[records.key.topic].id.hex()
+        return await self._writer.add(topic_id, records.parts, records.start, records.end)
 
     async def add_scheduled(self, page: bytes, partition: int) -> Piece:
-        return await self._writer.add([page], partition, partition + 1)
+        return await self._writer.add(SCHEDULED_TOPIC, [page], partition, partition + 1)
 
     async def flush(self) -> None:
         await self._writer.flush()
 
     async def save_progress(self, unfinished: Snapshot) -> None:
-        # The file that is being filled is not durable yet, so its pieces do not count.
-        files = unfinished.files - {self._writer.name}
+        files = unfinished.files - self._writer.unwritten.keys()
         topics = {
             name: replace(topic, partitions=tuple(durable(copy, files) for copy in topic.partitions))
             for name, topic in unfinished.topics.items()
         }
-        saved = replace(unfinished, topics=topics, last_erasure=self._last_erasure)
+        saved = replace(
+            unfinished, topics=topics, last_erasure=self._last_erasure, requests={ERASURES: self._erasures}
+        )
         async with self._saving:  # several partitions are copied at a time
             await self._store.write(UNFINISHED, encode(saved))

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from millpond.cli.output import counted, say
+from millpond.cli.output import counted, printable, say
 from millpond.cli.session import CommonOptions, common_with
 
 if TYPE_CHECKING:
@@ -32,12 +33,26 @@ class ErasureProgress:
                 say(f"waiting for {line}")
 
 
+def say_unmatched(names: Sequence[str]) -> None:
+    """Name all that an erase was asked for and has not found."""
+    if names:
+        say("nothing was found for these, which have to match exactly, or may have been erased before:")
+        for name in names:
+            say(f"  {name!r}")
+
+
 def print_erasure(common: CommonOptions, erasure: Erasure, *, dry_run: bool) -> None:
     """Print the result of an erase."""
     counts = f"{counted(erasure.records, 'record')} and {counted(erasure.scheduled, 'scheduled message')}"
+    shown = erasure.as_dict()
     if common.as_objects:
-        common.print_object(erasure.as_dict())
-    elif dry_run:
-        print(f"would erase {counts}\ndry run: nothing was changed")
+        common.print_object(shown)
     else:
-        print(f"erased {counts}; brokers rewrote {erasure.rewritten_bytes / (1 << 20):,.1f} MiB")
+        rewritten = f"brokers rewrote {erasure.rewritten_bytes / (1 << 20):,.1f} MiB"
+        print(f"would erase {counts}" if dry_run else f"erased {counts}; {rewritten}")
+        for key, count in shown["by_key"].items():
+            if count and len(erasure.by_key) > 1:
+                print(f"  {printable(key)}: {count:,}")
+        for line in (*erasure.kept, *["dry run: nothing was changed"] * dry_run):
+            print(line)
+    say_unmatched(shown["unmatched"])

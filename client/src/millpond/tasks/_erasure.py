@@ -8,17 +8,18 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.queue_topics import dead_letters
 from millpond._transport.admin.erasures import is_incomplete
 from millpond.admin._erasures import Begun, Erasure
 from millpond.tasks._rules.erasing import JobErasure, erase_jobs, find_jobs
-from millpond.tasks._rules.erasure_search import Search
+from millpond.tasks._rules.erasure_search import Found, Search, Wanted
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.backends.cluster import PAGE_MESSAGES, ClusterPort
 from millpond.tasks.context import running
 from millpond.wire.durations import Duration
-from millpond.wire.errors import ErasureIncomplete, InvalidRequest
-from millpond.wire.records.record import Record
+from millpond.wire.errors import ErasureIncomplete, InvalidConfig, InvalidRequest
+from millpond.wire.records.record import Record, TopicPartition
 
 NAMED_MAX: Final = 20
 """How many obstacles a progress report or an error names."""
@@ -35,7 +36,7 @@ async def erase(
     jobs: Jobs,
     ids: Collection[str],
     *,
-    field: str | None,
+    field: str | Collection[str] | None,
     dry_run: bool,
     progress: Progress | None,
     timeout: Duration,
@@ -45,37 +46,55 @@ async def erase(
         raise InvalidRequest(
             reason="only an app on a cluster can erase jobs, not one in a directory or in memory"
         )
+    fields = [field] if isinstance(field, str) else list(field or ())
+    by_name: dict[str, list[str]] = {}
+    for each in fields:
+        name, _, value = each.partition("=") if isinstance(each, str) else ("", "", "")
+        if not (name.strip() and value.strip()):  # a bare name would match everyone
+            raise InvalidConfig(key="field", reason=f"must be NAME=VALUE, not {each!r}")
+        by_name.setdefault(name.strip(), []).append(each)
+    if isinstance(ids, str) or not (ids or fields):
+        raise InvalidConfig(key="ids", reason="give a list of job IDs, or a field")
     own = running.get()
     own_task, own_id = (own.task, own.id) if own and own._app.name == port.app else ("", "")  # noqa: SLF001 - it is not for programs
-    search = Search(ids, field, own_task)
     await port.client.admin.describe_topic(port.state_topic)
-    logs = _ClusterLogs(port, progress, timeout)
-    if dry_run:
-        await find_jobs(search, logs)
-        erasure = await logs.count(search)
-    else:
-        await erase_jobs(jobs, search, logs, await port.owners(), own_id)
-        erasure = await logs.finish()
+    deadline = port.client.connection.deadline(timeout)
+    asked: dict[str, str] = {}
+    schedules: set[str] = set()
+    matched: set[str] = set()
+    erasures = []
+    for of_name in list(by_name.values()) or [[]]:  # one name decides which jobs are other customers'
+        search, logs = Search(Wanted(ids, of_name, own_task)), _ClusterLogs(port, progress, deadline)
+        if dry_run:
+            found = await find_jobs(search, logs)
+        else:
+            found = await erase_jobs(jobs, search, logs, await port.owners(), own_id)
+        erasures.append(await (logs.count(found) if dry_run else logs.finish()))
+        asked |= found.asked
+        schedules |= search.schedules.keys()
+        matched |= search.wanted.matched
     return JobErasure(
-        jobs=tuple(search.asked),
-        tasks=dict(Counter(search.asked.values())),
-        schedules=tuple(sorted(search.schedules)),
-        records=erasure.records,
-        rewritten_bytes=erasure.rewritten_bytes,
+        jobs=tuple(sorted(asked)),
+        tasks=dict(Counter(asked.values())),
+        schedules=tuple(sorted(schedules)),
+        records=sum(it.records for it in erasures),
+        rewritten_bytes=sum(it.rewritten_bytes for it in erasures),
+        unmatched=tuple(it for it in dict.fromkeys([*ids, *fields]) if it not in matched),
     )
 
 
 class _ClusterLogs:
     """The topics of an app. Implements `Logs`."""
 
-    def __init__(self, port: ClusterPort, progress: Progress | None, timeout: Duration) -> None:
+    def __init__(self, port: ClusterPort, progress: Progress | None, deadline: Deadline) -> None:
         self._port = port
         self._admin = port.client.admin
         self._connection = port.client.connection
         self._progress = progress
-        self._deadline = self._connection.deadline(timeout)
+        self._deadline = deadline
         self._pause_s, _ = PAUSE_SECONDS
         self._read_count = 0
+        self._read_to: dict[str, dict[TopicPartition, int]] = {}
         self._begun: list[Begun] = []
 
     def _report(self, obstacles: Collection[str]) -> None:
@@ -109,12 +128,14 @@ class _ClusterLogs:
         await self._read(self._port.state_topic, lambda it: search.see_state(it.partition, it.key, it.value))
 
     async def _read(self, topic: str, see: Callable[[_Stored], None]) -> None:
-        """Read a topic with its priorities, up to its present end."""
+        """Read a topic with its priorities, from where the last call has stopped up to its present end."""
+        read_to = self._read_to.setdefault(topic, {})
         async with self._port.client.consumer(
-            topic, start="beginning", stop="end", on_gap="warn"
+            topic, start=dict(read_to) or "beginning", stop="end", on_gap="warn"
         ) as consumer:
             async for record in consumer:
                 see(record)
+                read_to[TopicPartition(record.topic, record.partition)] = record.offset + 1
                 self._read_count += 1
                 if self._read_count % REPORTED_RECORDS == 0:
                     self._report([f"the search of {topic}, after {self._read_count:,} records in all"])
@@ -123,21 +144,21 @@ class _ClusterLogs:
         ends = await self._admin.list_offsets(self._port.state_topic, at="end")
         return {key.partition: offset for key, offset in ends.items()}
 
-    async def _keys_by_topic(self, search: Search) -> dict[str, set[bytes]]:
+    async def _keys_by_topic(self, found: Found) -> dict[str, set[bytes]]:
         """The state topic comes last, because its records lead a repeated erasure to the messages."""
         lanes = await self._port.lanes()
-        keys = {self._port.topic_of(lane): set(map(str.encode, search.messages[lane])) for lane in lanes}
-        return keys | {self._port.state_topic: {key.encode() for _, key in search.keys}}
+        keys = {self._port.topic_of(lane): set(map(str.encode, found.messages[lane])) for lane in lanes}
+        return keys | {self._port.state_topic: {key.encode() for _, key in found.keys}}
 
-    async def count(self, search: Search) -> Erasure:
+    async def count(self, found: Found) -> Erasure:
         """Count the records that `remove` would erase."""
         records = 0
-        for topic, keys in (await self._keys_by_topic(search)).items():
+        for topic, keys in (await self._keys_by_topic(found)).items():
             records += (await self._admin._count_erasure(topic, keys, self._deadline)).records  # noqa: SLF001 - it is not for programs
         return Erasure(records=records)
 
-    async def remove(self, search: Search, state_ends: Mapping[int, int]) -> None:
-        for topic, keys in (await self._keys_by_topic(search)).items():
+    async def remove(self, found: Found, state_ends: Mapping[int, int]) -> None:
+        for topic, keys in (await self._keys_by_topic(found)).items():
             is_state = topic == self._port.state_topic  # a follower may have values that its leader lacks
             # Brokers hide the records of an incomplete erasure. A new one shows whether they are gone.
             if keys or is_state or await is_incomplete(self._connection, topic, self._deadline):

@@ -706,7 +706,7 @@ class App:
         self,
         ids: Collection[str] = (),
         *,
-        field: str | None = None,
+        field: str | Collection[str] | None = None,
         dry_run: bool = False,
         progress: Callable[[Erasure], object] | None = None,
         timeout: Duration = ERASURE_SECONDS_MAX,
@@ -719,12 +719,12 @@ class App:
         can be repeated.
 
         Args:
-            ids: The IDs of jobs to erase. Unknown IDs are ignored.
+            ids: The IDs of jobs to erase. Unknown IDs are returned in `unmatched`.
             field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
-                Case matters, and any item of a list can match.
+                Case matters, and any item of a list can match. For several customers, pass a list.
             dry_run: Find the jobs without changing anything.
             progress: A function that is called regularly with what remains. It must not block.
-            timeout: Seconds to wait. All of the app's topics are read several times.
+            timeout: Seconds to wait. All of the app's topics are read once for each `NAME`.
 
         Raises:
             ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
@@ -743,7 +743,7 @@ class App:
         self,
         ids: Collection[str] = (),
         *,
-        field: str | None = None,
+        field: str | Collection[str] | None = None,
         dry_run: bool = False,
         progress: Callable[[Erasure], object] | None = None,
         timeout: Duration = ERASURE_SECONDS_MAX,
@@ -756,12 +756,12 @@ class App:
         can be repeated.
 
         Args:
-            ids: The IDs of jobs to erase. Unknown IDs are ignored.
+            ids: The IDs of jobs to erase. Unknown IDs are returned in `unmatched`.
             field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
-                Case matters, and any item of a list can match.
+                Case matters, and any item of a list can match. For several customers, pass a list.
             dry_run: Find the jobs without changing anything.
             progress: A function that is called regularly with what remains. It must not block.
-            timeout: Seconds to wait. All of the app's topics are read several times.
+            timeout: Seconds to wait. All of the app's topics are read once for each `NAME`.
 
         Raises:
             ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a

@@ -24,37 +24,47 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amillpond/v1/erasures.proto\x12\x0bmillpond.v1\"?\n\nErasedKeys\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\"\x1c\n\x0b\x45rasedCount\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\"\\\n\x15\x45raseScheduledRequest\x12\x11\n\ttopic_ids\x18\x01 \x03(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"C\n\x0fPreparedErasure\x12\x0b\n\x03\x65nd\x18\x01 \x01(\x03\x12\x0f\n\x07reasons\x18\x02 \x03(\t\x12\x12\n\nis_held_up\x18\x03 \x01(\x08\"I\n\x14\x46orgetReasonsRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\t\"\x17\n\x15\x46orgetReasonsResponse\"s\n\x13\x42\x65ginErasureRequest\x12(\n\x06topics\x18\x01 \x03(\x0b\x32\x18.millpond.v1.ErasedTopic\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64igests\x18\x03 \x01(\x0c\x12\x13\n\x0bstaged_ends\x18\x04 \x03(\x03\"D\n\x0b\x45rasedTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x0c\n\x04\x65nds\x18\x02 \x03(\x03\x12\x15\n\rleader_epochs\x18\x03 \x03(\x05\"&\n\x14\x42\x65ginErasureResponse\x12\x0e\n\x06number\x18\x01 \x01(\x04\"I\n\x13ListErasuresRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x11\n\twith_keys\x18\x03 \x01(\x08\"e\n\x14ListErasuresResponse\x12,\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x1a.millpond.v1.ListedErasure\x12\x11\n\tremaining\x18\x02 \x03(\t\x12\x0c\n\x04last\x18\x03 \x01(\x04\"\xb0\x01\n\rListedErasure\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x10\n\x08previous\x18\x02 \x01(\x04\x12/\n\x05\x62\x65gun\x18\x03 \x01(\x0b\x32 .millpond.v1.BeginErasureRequest\x12\x0f\n\x07waiting\x18\x04 \x03(\r\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x17\n\x0frewritten_bytes\x18\x06 \x01(\x04\x12\x11\n\tset_aside\x18\x07 \x03(\t2\xd2\x03\n\x0e\x45rasureService\x12:\n\x05\x43ount\x12\x17.millpond.v1.ErasedKeys\x1a\x18.millpond.v1.ErasedCount\x12O\n\x0f\x43\x61ncelScheduled\x12\".millpond.v1.EraseScheduledRequest\x1a\x18.millpond.v1.ErasedCount\x12@\n\x07Prepare\x12\x17.millpond.v1.ErasedKeys\x1a\x1c.millpond.v1.PreparedErasure\x12V\n\rForgetReasons\x12!.millpond.v1.ForgetReasonsRequest\x1a\".millpond.v1.ForgetReasonsResponse\x12L\n\x05\x42\x65gin\x12 .millpond.v1.BeginErasureRequest\x1a!.millpond.v1.BeginErasureResponse\x12K\n\x04List\x12 .millpond.v1.ListErasuresRequest\x1a!.millpond.v1.ListErasuresResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amillpond/v1/erasures.proto\x12\x0bmillpond.v1\"?\n\nErasedKeys\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\"\x7f\n\x0b\x45rasedCount\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x33\n\x06\x62y_key\x18\x02 \x03(\x0b\x32#.millpond.v1.ErasedCount.ByKeyEntry\x1a,\n\nByKeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\\\n\x15\x45raseScheduledRequest\x12\x11\n\ttopic_ids\x18\x01 \x03(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\x12\x0f\n\x07\x64ry_run\x18\x04 \x01(\x08\"C\n\x0fPreparedErasure\x12\x0b\n\x03\x65nd\x18\x01 \x01(\x03\x12\x0f\n\x07reasons\x18\x02 \x03(\t\x12\x12\n\nis_held_up\x18\x03 \x01(\x08\"I\n\x14\x46orgetReasonsRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\t\"\x17\n\x15\x46orgetReasonsResponse\"s\n\x13\x42\x65ginErasureRequest\x12(\n\x06topics\x18\x01 \x03(\x0b\x32\x18.millpond.v1.ErasedTopic\x12\x0c\n\x04salt\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64igests\x18\x03 \x01(\x0c\x12\x13\n\x0bstaged_ends\x18\x04 \x03(\x03\"D\n\x0b\x45rasedTopic\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x0c\n\x04\x65nds\x18\x02 \x03(\x03\x12\x15\n\rleader_epochs\x18\x03 \x03(\x05\"&\n\x14\x42\x65ginErasureResponse\x12\x0e\n\x06number\x18\x01 \x01(\x04\"Z\n\x13ListErasuresRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x11\n\twith_keys\x18\x03 \x01(\x08\x12\x0f\n\x07\x63ounted\x18\x04 \x03(\x0c\"\x8e\x01\n\x14ListErasuresResponse\x12,\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x1a.millpond.v1.ListedErasure\x12\x11\n\tremaining\x18\x02 \x03(\t\x12\x0c\n\x04last\x18\x03 \x01(\x04\x12\'\n\x06\x63ounts\x18\x04 \x03(\x0b\x32\x17.millpond.v1.CountedLog\"\x93\x01\n\nCountedLog\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x32\n\x06\x62y_key\x18\x03 \x03(\x0b\x32\".millpond.v1.CountedLog.ByKeyEntry\x1a,\n\nByKeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xb0\x01\n\rListedErasure\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x10\n\x08previous\x18\x02 \x01(\x04\x12/\n\x05\x62\x65gun\x18\x03 \x01(\x0b\x32 .millpond.v1.BeginErasureRequest\x12\x0f\n\x07waiting\x18\x04 \x03(\r\x12\x0f\n\x07records\x18\x05 \x01(\x04\x12\x17\n\x0frewritten_bytes\x18\x06 \x01(\x04\x12\x11\n\tset_aside\x18\x07 \x03(\t2\xd2\x03\n\x0e\x45rasureService\x12:\n\x05\x43ount\x12\x17.millpond.v1.ErasedKeys\x1a\x18.millpond.v1.ErasedCount\x12O\n\x0f\x43\x61ncelScheduled\x12\".millpond.v1.EraseScheduledRequest\x1a\x18.millpond.v1.ErasedCount\x12@\n\x07Prepare\x12\x17.millpond.v1.ErasedKeys\x1a\x1c.millpond.v1.PreparedErasure\x12V\n\rForgetReasons\x12!.millpond.v1.ForgetReasonsRequest\x1a\".millpond.v1.ForgetReasonsResponse\x12L\n\x05\x42\x65gin\x12 .millpond.v1.BeginErasureRequest\x1a!.millpond.v1.BeginErasureResponse\x12K\n\x04List\x12 .millpond.v1.ListErasuresRequest\x1a!.millpond.v1.ListErasuresResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millpond.v1.erasures_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_ERASEDCOUNT_BYKEYENTRY']._loaded_options = None
+  _globals['_ERASEDCOUNT_BYKEYENTRY']._serialized_options = b'8\001'
+  _globals['_COUNTEDLOG_BYKEYENTRY']._loaded_options = None
+  _globals['_COUNTEDLOG_BYKEYENTRY']._serialized_options = b'8\001'
   _globals['_ERASEDKEYS']._serialized_start=43
   _globals['_ERASEDKEYS']._serialized_end=106
   _globals['_ERASEDCOUNT']._serialized_start=108
-  _globals['_ERASEDCOUNT']._serialized_end=136
-  _globals['_ERASESCHEDULEDREQUEST']._serialized_start=138
-  _globals['_ERASESCHEDULEDREQUEST']._serialized_end=230
-  _globals['_PREPAREDERASURE']._serialized_start=232
-  _globals['_PREPAREDERASURE']._serialized_end=299
-  _globals['_FORGETREASONSREQUEST']._serialized_start=301
-  _globals['_FORGETREASONSREQUEST']._serialized_end=374
-  _globals['_FORGETREASONSRESPONSE']._serialized_start=376
-  _globals['_FORGETREASONSRESPONSE']._serialized_end=399
-  _globals['_BEGINERASUREREQUEST']._serialized_start=401
-  _globals['_BEGINERASUREREQUEST']._serialized_end=516
-  _globals['_ERASEDTOPIC']._serialized_start=518
-  _globals['_ERASEDTOPIC']._serialized_end=586
-  _globals['_BEGINERASURERESPONSE']._serialized_start=588
-  _globals['_BEGINERASURERESPONSE']._serialized_end=626
-  _globals['_LISTERASURESREQUEST']._serialized_start=628
-  _globals['_LISTERASURESREQUEST']._serialized_end=701
-  _globals['_LISTERASURESRESPONSE']._serialized_start=703
-  _globals['_LISTERASURESRESPONSE']._serialized_end=804
-  _globals['_LISTEDERASURE']._serialized_start=807
-  _globals['_LISTEDERASURE']._serialized_end=983
-  _globals['_ERASURESERVICE']._serialized_start=986
-  _globals['_ERASURESERVICE']._serialized_end=1452
+  _globals['_ERASEDCOUNT']._serialized_end=235
+  _globals['_ERASEDCOUNT_BYKEYENTRY']._serialized_start=191
+  _globals['_ERASEDCOUNT_BYKEYENTRY']._serialized_end=235
+  _globals['_ERASESCHEDULEDREQUEST']._serialized_start=237
+  _globals['_ERASESCHEDULEDREQUEST']._serialized_end=329
+  _globals['_PREPAREDERASURE']._serialized_start=331
+  _globals['_PREPAREDERASURE']._serialized_end=398
+  _globals['_FORGETREASONSREQUEST']._serialized_start=400
+  _globals['_FORGETREASONSREQUEST']._serialized_end=473
+  _globals['_FORGETREASONSRESPONSE']._serialized_start=475
+  _globals['_FORGETREASONSRESPONSE']._serialized_end=498
+  _globals['_BEGINERASUREREQUEST']._serialized_start=500
+  _globals['_BEGINERASUREREQUEST']._serialized_end=615
+  _globals['_ERASEDTOPIC']._serialized_start=617
+  _globals['_ERASEDTOPIC']._serialized_end=685
+  _globals['_BEGINERASURERESPONSE']._serialized_start=687
+  _globals['_BEGINERASURERESPONSE']._serialized_end=725
+  _globals['_LISTERASURESREQUEST']._serialized_start=727
+  _globals['_LISTERASURESREQUEST']._serialized_end=817
+  _globals['_LISTERASURESRESPONSE']._serialized_start=820
+  _globals['_LISTERASURESRESPONSE']._serialized_end=962
+  _globals['_COUNTEDLOG']._serialized_start=965
+  _globals['_COUNTEDLOG']._serialized_end=1112
+  _globals['_COUNTEDLOG_BYKEYENTRY']._serialized_start=191
+  _globals['_COUNTEDLOG_BYKEYENTRY']._serialized_end=235
+  _globals['_LISTEDERASURE']._serialized_start=1115
+  _globals['_LISTEDERASURE']._serialized_end=1291
+  _globals['_ERASURESERVICE']._serialized_start=1294
+  _globals['_ERASURESERVICE']._serialized_end=1760
 # @@protoc_insertion_point(module_scope)

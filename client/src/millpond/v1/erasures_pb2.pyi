@@ -17,10 +17,19 @@ class ErasedKeys(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ErasedCount(_message.Message):
-    __slots__ = ("count",)
+    __slots__ = ("count", "by_key")
+    class ByKeyEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    BY_KEY_FIELD_NUMBER: _ClassVar[int]
     count: int
-    def __init__(self, count: _Optional[int] = ...) -> None: ...
+    by_key: _containers.ScalarMap[int, int]
+    def __init__(self, count: _Optional[int] = ..., by_key: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class EraseScheduledRequest(_message.Message):
     __slots__ = ("topic_ids", "partition", "keys", "dry_run")
@@ -87,24 +96,45 @@ class BeginErasureResponse(_message.Message):
     def __init__(self, number: _Optional[int] = ...) -> None: ...
 
 class ListErasuresRequest(_message.Message):
-    __slots__ = ("topic_id", "first", "with_keys")
+    __slots__ = ("topic_id", "first", "with_keys", "counted")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     WITH_KEYS_FIELD_NUMBER: _ClassVar[int]
+    COUNTED_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     first: int
     with_keys: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., first: _Optional[int] = ..., with_keys: bool = ...) -> None: ...
+    counted: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, topic_id: _Optional[bytes] = ..., first: _Optional[int] = ..., with_keys: bool = ..., counted: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ListErasuresResponse(_message.Message):
-    __slots__ = ("erasures", "remaining", "last")
+    __slots__ = ("erasures", "remaining", "last", "counts")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[ListedErasure]
     remaining: _containers.RepeatedScalarFieldContainer[str]
     last: int
-    def __init__(self, erasures: _Optional[_Iterable[_Union[ListedErasure, _Mapping]]] = ..., remaining: _Optional[_Iterable[str]] = ..., last: _Optional[int] = ...) -> None: ...
+    counts: _containers.RepeatedCompositeFieldContainer[CountedLog]
+    def __init__(self, erasures: _Optional[_Iterable[_Union[ListedErasure, _Mapping]]] = ..., remaining: _Optional[_Iterable[str]] = ..., last: _Optional[int] = ..., counts: _Optional[_Iterable[_Union[CountedLog, _Mapping]]] = ...) -> None: ...
+
+class CountedLog(_message.Message):
+    __slots__ = ("topic_id", "partition", "by_key")
+    class ByKeyEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    BY_KEY_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    by_key: _containers.ScalarMap[int, int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., by_key: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ListedErasure(_message.Message):
     __slots__ = ("number", "previous", "begun", "waiting", "records", "rewritten_bytes", "set_aside")

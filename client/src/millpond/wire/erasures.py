@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.records.batch import Batch, seal
@@ -22,16 +22,19 @@ ERASURE_SECONDS_MAX: Final = 3600.0
 """The default timeout of an erase, which reads whole partitions."""
 NO_END: Final = (1 << 63) - 1
 """The end of an erasure in a partition without a leader. Only the leader epoch bounds it there."""
-UNCOUNTED: Final = 0
-"""Stands in for the number of an erasure for a record that was trimmed, and for a tombstone."""
+Cause: TypeAlias = tuple[int, bytes]
+"""Why a record is erased: the number of an erasure, and the digest of its key."""
+UNCOUNTED: Final[Cause] = 0, b""
+"""The cause for a record that was trimmed, and for a tombstone."""
 
 
 def digests_of(keys: Iterable[bytes], salt: bytes) -> bytes:
     """Return the salted digests of keys, sorted and joined."""
-    return b"".join(sorted(_keys_by_digest(keys, salt)))
+    return b"".join(sorted(keys_by_digest(keys, salt)))
 
 
-def _keys_by_digest(keys: Iterable[bytes | None], salt: bytes) -> dict[bytes, bytes]:
+def keys_by_digest(keys: Iterable[bytes | None], salt: bytes) -> dict[bytes, bytes]:
+    """Return keys by their salted digests."""
     salted = blake2b(salt=salt, digest_size=DIGEST_BYTES)
     found = {}
     for key in set(keys):
@@ -43,7 +46,8 @@ def _keys_by_digest(keys: Iterable[bytes | None], salt: bytes) -> dict[bytes, by
 
 
 @lru_cache(maxsize=1024)
-def _digest_set(digests: bytes) -> set[bytes]:
+def digest_set(digests: bytes) -> set[bytes]:
+    """Return the parts of joined digests."""
     return {digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)}
 
 
@@ -70,9 +74,9 @@ class Erasing:
         """No record from this offset on is erased."""
         return max([self.trimmed_to, *(it.end for it in self.covered)])
 
-    def erased_in(self, batch: Batch, log_start: int) -> dict[int, int]:
-        """Return the indexes of the records to remove, each with the number of its erasure. Raises
-        UnsupportedFormat if the compression is not installed.
+    def erased_in(self, batch: Batch, log_start: int) -> dict[int, Cause]:
+        """Return the indexes of the records to remove, each with its cause. Raises UnsupportedFormat if the
+        compression is not installed.
         """
         header = batch.header
         if header.next_offset <= min(self.trimmed_to, log_start):
@@ -99,13 +103,13 @@ class Erasing:
 
 def _covered_records(
     covering: Sequence[Covered], keys: Sequence[bytes | None], offsets: Sequence[int]
-) -> dict[int, int]:
-    by_salt = {salt: _keys_by_digest(keys, salt) for salt in {it.salt for it in covering}}
-    erased: dict[int, int] = {}
+) -> dict[int, Cause]:
+    by_salt = {salt: keys_by_digest(keys, salt) for salt in {it.salt for it in covering}}
+    erased: dict[int, Cause] = {}
     for number, salt, digests, end, _ in reversed(covering):  # a record counts for the earliest erasure
         present = by_salt[salt]
-        if wanted := {present[digest] for digest in present.keys() & _digest_set(digests)}:
-            erased |= {at: number for at, key in enumerate(keys) if key in wanted and offsets[at] < end}
+        if wanted := {present[digest]: (number, digest) for digest in present.keys() & digest_set(digests)}:
+            erased |= {at: wanted[key] for at, key in enumerate(keys) if key in wanted and offsets[at] < end}
     return erased
 
 

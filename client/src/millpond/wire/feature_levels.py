@@ -18,6 +18,8 @@ GROWTH_LEVEL: Final = 29
 """A topic can get more partitions, and keep the order of its keys (rule 85)."""
 CANCELLED_LEVEL: Final = 29
 """A queue remembers its cancelled messages, and a replay leaves them out (rule Q15)."""
+ERASED_PAUSES_LEVEL: Final = 29
+"""An erasure removes its keys from the paused ones (rule E1)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -13,7 +13,8 @@ SESSIONS: Final = "mqtt.sessions"
 """Whoever may write to this topic is trusted as a gateway."""
 WEBHOOKS: Final = "mqtt.webhooks"
 """This topic holds secrets, so it takes `administer` to see its records."""
-TOPICS: Final = (MESSAGES, SESSIONS, "mqtt.live", "mqtt.retained")
+RETAINED: Final = "mqtt.retained"
+TOPICS: Final = (MESSAGES, SESSIONS, "mqtt.live", RETAINED)
 NAME: Final = "{name}"
 """In a rule's filter, the name of the principal."""
 FILTER_CHARACTERS_MAX: Final = 1000

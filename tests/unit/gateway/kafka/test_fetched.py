@@ -2,6 +2,7 @@
 
 from aiokafka.record.memory_records import MemoryRecords
 
+from millpond.wire.erasures import without_records
 from millpond.wire.records.batch import Batch, Producer, encode_batch, parse_batch
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
@@ -19,12 +20,12 @@ def hole(offset, length):
     return at(offset, parse_batch(concealed(encode_batch([b"v"] * length, 1).header)))
 
 
-def fetched(*batches, aborted=()):
+def fetched(*batches, aborted=(), offset=0, end=100, hides_markers=True):
     """The list of aborted transactions, and each batch's offsets, kind and number of records."""
-    converted = FetchedRecords(has_zstd=True)
+    converted = FetchedRecords(offset, has_zstd=True, hides_markers=hides_markers)
     for batch in batches:
         converted.add(batch, is_aborted=batch.header.base_offset in aborted)
-    sent, found = MemoryRecords(converted.finish()), []
+    sent, found = MemoryRecords(converted.finish(end)), []
     while (batch := sent.next_batch()) is not None:
         assert batch.validate_crc()
         kind = (
@@ -41,6 +42,18 @@ def test_holes_are_gaps_and_the_last_batch_covers_the_one_behind_it():
 
 def test_a_hole_at_the_end_of_a_log_is_passed_with_a_marker():
     assert fetched(hole(4, 3)) == ([], [(6, 7, "marker", 1)])
+
+
+def test_the_erased_end_of_the_last_batch_is_passed_with_a_marker_of_its_own():
+    batch = without_records(at(4, encode_batch([b"v"] * 3, 1, keys=[b"k"] * 3)), [1, 2])
+    assert fetched(batch, offset=4) == ([], [(4, 7, "ordinary", 1)])
+    assert fetched(batch, offset=4, end=7) == ([], [(4, 5, "ordinary", 1)])
+    assert fetched(batch, offset=5, end=7) == ([], [(6, 7, "marker", 1)])
+
+
+def test_a_client_that_delivers_markers_gets_one_before_its_offset():
+    assert fetched(hole(4, 3), offset=5, hides_markers=False) == ([], [(4, 7, "marker", 1)])
+    assert fetched(hole(0, 3), hides_markers=False) == ([], [(-1, 3, "marker", 1)])
 
 
 def test_committed_records_before_the_marker_of_an_aborted_transaction_are_not_skipped():

@@ -7,13 +7,15 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Final
 
-from millpond.wire.erasures import DIGEST_BYTES
+from millpond.wire.erasures import DIGEST_BYTES, digest_set, keys_by_digest
 from millpond.wire.errors import UnknownTopic
+from millpond.wire.feature_levels import ERASED_PAUSES_LEVEL
 from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
-from millpond_broker.core.metadata.image import Erasure, MetadataImage, TopicImage
+from millpond_broker.core.metadata.image import Erasure, MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.partition_transitions import with_clean_leader
 from millpond_broker.core.metadata.results import Applied
 from millpond_broker.core.metadata.topic_changes import with_topics
+from millpond_broker.core.queues.paused_keys import PausedKeys
 
 WEIGHT_MAX: Final = 50_000
 """The most keys and partitions of all stored erasures together. Finished erasures give way to new ones."""
@@ -52,7 +54,20 @@ def begin_erasure(image: MetadataImage, index: int, command: BeginErasure) -> tu
         trims=_staged_trims(image, command.staged_ends),
     )
     image = replace(image, erasures=_within_bound([*image.erasures, erasure]), last_erasure=index)
+    if image.feature_level >= ERASED_PAUSES_LEVEL:
+        topics = [_without_pauses(topic, command) for topic in topics]
     return with_topics(image, [_in_next_epoch(topic, index) for topic in topics]), Applied(index)
+
+
+def _without_pauses(topic: TopicImage, command: BeginErasure) -> TopicImage:
+    queues = dict(topic.queues)
+    for group, settings in topic.queues.items():
+        paused = keys_by_digest(settings.paused_keys.values(), command.salt)
+        if erased := [paused[digest] for digest in paused.keys() & digest_set(command.digests)]:
+            queues[group] = replace(
+                settings, paused_keys=PausedKeys.of(settings.paused_keys).changed((), erased)
+            )
+    return topic if queues == topic.queues else replace(topic, queues=frozen(queues))
 
 
 def _staged_trims(image: MetadataImage, ends: tuple[int, ...]) -> tuple[ErasedLog, ...]:

@@ -70,7 +70,7 @@ class Compaction:
         size_bytes = store.raft_log.size_bytes
         if new_entries <= 0 or now < self._not_before:
             return
-        if not self._is_wanted:
+        if not self._is_wanted and not store.has_past_of(image):
             is_due = new_entries > options.entries or size_bytes > self._due_at_bytes
             if not is_due:
                 return

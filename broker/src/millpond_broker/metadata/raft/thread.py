@@ -114,6 +114,11 @@ class VoterThread:
         """The image before the start, and the term of its last entry."""
         return self._voter.image, self._voter.image_term
 
+    @property
+    def stored_from(self) -> int:
+        """As `Store.stored_from`."""
+        return self._voter.stored_from
+
     def start(
         self,
         links: PeerLinks,

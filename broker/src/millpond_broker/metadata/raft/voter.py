@@ -264,6 +264,11 @@ class Voter:
         return self._store.raft_log.term_at(self._image.version) or 0
 
     @property
+    def stored_from(self) -> int:
+        """As `Store.stored_from`."""
+        return self._store.stored_from
+
+    @property
     def idle_seconds(self) -> float:
         """How long the caller may wait for input before the next tick.
 

@@ -15,18 +15,21 @@ class JobsToErase(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The jobs with these IDs, and those with an argument. They are in the body, which proxies do not log."""
 
     ids: list[str] = []
-    field: Annotated[str | None, msgspec.Meta(description="An argument, as NAME=VALUE.")] = None
+    field: Annotated[
+        str | list[str] | None, msgspec.Meta(description="One or more arguments, as NAME=VALUE.")
+    ] = None
     dry_run: bool = False
     timeout: Annotated[float, msgspec.Meta(gt=0, le=3600, description="Seconds to wait.")] = 3600
 
 
 class ErasedJobs(msgspec.Struct, kw_only=True):
-    """What was erased, or what a dry run would erase."""
+    """What was erased, or what a dry run would erase. `unmatched` has the IDs and fields without a job."""
 
     jobs: list[str]
     schedules: list[str]
     records: int
     rewritten_bytes: int
+    unmatched: list[str]
 
 
 async def erase_jobs(gateway: Gateway, call: HttpCall) -> ErasedJobs:

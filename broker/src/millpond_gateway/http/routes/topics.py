@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from millpond.admin import ClusterStatus, Erasure, TopicDescription
+from millpond.admin import ClusterStatus, TopicDescription
 from millpond.errors import InvalidRequest, Unauthenticated
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
@@ -47,6 +47,20 @@ class ErasedKeys(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     keys: list[Text]
     dry_run: bool = False
     timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait.")] = 3600
+
+
+class Erasure(msgspec.Struct, kw_only=True):
+    """What was erased, or what a dry run would erase. `by_key` counts each key's records and scheduled
+    messages, `unmatched` has the keys without any, and `kept` says what has to stay.
+    """
+
+    records: int
+    scheduled: int
+    rewritten_bytes: int
+    remaining: list[str]
+    by_key: dict[str, int]
+    unmatched: list[str]
+    kept: list[str]
 
 
 class Topics(msgspec.Struct, kw_only=True):
@@ -115,7 +129,8 @@ async def erase_keys(gateway: Gateway, call: HttpCall) -> Erasure:
     if len(keys) < len(wanted.keys):
         raise InvalidRequest(reason="keys: records without a key cannot be erased")
     admin = (await gateway.cluster.client()).admin
-    return await admin.erase(call.path.topic, keys=keys, dry_run=wanted.dry_run, timeout=wanted.timeout)
+    erasure = await admin.erase(call.path.topic, keys=keys, dry_run=wanted.dry_run, timeout=wanted.timeout)
+    return Erasure(**erasure.as_dict())
 
 
 async def cluster(gateway: Gateway, _call: HttpCall) -> ClusterStatus:

@@ -49,7 +49,7 @@ from millpond_gateway.kafka.handlers.metadata import TopicIds, replica_gateways
 from millpond_gateway.kafka.handlers.read_ahead import ReadAhead
 from millpond_gateway.kafka.large import LargeWork, TimeSlice
 from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
-from millpond_gateway.kafka.protocol.fetched import FetchedRecords
+from millpond_gateway.kafka.protocol.fetched import MARKERS_VERSION, FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import is_large
 from millpond_gateway.shared.budget import ALLOWANCE_BYTES
@@ -319,14 +319,16 @@ async def _partition_response(
     call: KafkaCall, number: int, offset: int, read: Read | None, conversion: _Conversion, *, nearer_id: int
 ) -> Any:
     code, records, (stable_end, end), start = ErrorCode.unknown_topic_id, b"", (-1, -1), -1
-    converted = FetchedRecords(has_zstd=call.version >= ZSTD_VERSION)
+    converted = FetchedRecords(
+        offset, has_zstd=call.version >= ZSTD_VERSION, hides_markers=call.version >= MARKERS_VERSION
+    )
     if read is not None:
         (stable_end, end), start = _ends_of(read), read.log_start
         code = NONE if read.error is None else _read_error_code(read.error)
         if offset < 0:
             code = explained(ErrorCode.offset_out_of_range, f"offset {offset} is negative")
         failed = await conversion.add(read, converted)
-        records = converted.finish()
+        records = converted.finish(end if call.request.isolation_level == UNCOMMITTED else stable_end)
         if failed is not None and not records:
             code = code_of(failed)
         elif code is NONE and end < 0:

@@ -229,14 +229,14 @@ def is_large(batch: Batch) -> bool:
 
 
 def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) -> bytes:
-    """Convert a stored batch with records to Kafka's format, at the same offsets. `is_ordinary`: do not mark
-    it as part of a transaction.
+    """Convert a stored batch with records to Kafka's format, at the same offsets. It ends with its last
+    record. `is_ordinary`: do not mark it as part of a transaction.
 
     Raises CorruptBatch, and UnsupportedFormat for what a later version has written.
     """
     header = batch.header
     attributes = header.attributes & (LOG_APPEND_TIME if is_ordinary else LOG_APPEND_TIME | TRANSACTIONAL)
-    body, base_timestamp, max_timestamp = _encode_kafka_records(batch)
+    body, base_timestamp, max_timestamp, last_offset = _encode_kafka_records(batch)
     codec = int(header.codec)
     if codec == ZSTD and not has_zstd:
         codec = LZ4
@@ -244,17 +244,18 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True, is_ordinary: bool = False) 
         body = pack(codec, body)
     converted = Header(*header)._replace(
         attributes=attributes | codec,
+        last_offset_delta=last_offset - header.base_offset,
         base_timestamp=base_timestamp,
         max_timestamp=max_timestamp,
     )
     return _seal(converted, body)
 
 
-def control_batch(batch: Batch, *, is_committed: bool) -> bytes:
-    """Return Kafka's marker of a transaction, at the last offset of a stored batch without records."""
+def control_batch(batch: Batch, offset: int, *, is_committed: bool) -> bytes:
+    """Return Kafka's marker of a transaction at an offset, in place of a stored batch."""
     header = batch.header
     converted = Header(*header)._replace(
-        base_offset=header.next_offset - 1,
+        base_offset=offset,
         attributes=TRANSACTIONAL | CONTROL,
         last_offset_delta=0,
         base_timestamp=header.max_timestamp,
@@ -276,6 +277,12 @@ def _control_record(is_committed: bool) -> bytes:
     return bytes(memoryview(builder.build())[HEADER.size :])
 
 
+def next_offset_of(data: bytes) -> int:
+    """Return the offset after a batch in Kafka's format."""
+    header = Header._make(HEADER.unpack_from(data))
+    return header.base_offset + header.last_offset_delta + 1
+
+
 def extended_to(data: bytes, next_offset: int) -> bytes:
     """Return a batch in Kafka's format, extended to cover all offsets before `next_offset`. It then looks as
     if compaction had removed its last records.
@@ -285,11 +292,13 @@ def extended_to(data: bytes, next_offset: int) -> bytes:
     return _seal(header._replace(last_offset_delta=delta), data[HEADER.size :])
 
 
-def _encode_kafka_records(batch: Batch) -> tuple[bytes | memoryview, int, int]:
-    """Return the uncompressed records, the timestamp of the first, and the greatest timestamp."""
+def _encode_kafka_records(batch: Batch) -> tuple[bytes | memoryview, int, int, int]:
+    """Return the uncompressed records, the timestamp of the first, the greatest timestamp, and the last
+    offset.
+    """
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 30)
     append = builder.append
-    base_offset = batch.header.base_offset
+    offset = base_offset = batch.header.base_offset
     nothing: list[Any] = []
     times: list[int] = []
     for part in decode_batch_parts(batch):
@@ -299,7 +308,7 @@ def _encode_kafka_records(batch: Batch) -> tuple[bytes | memoryview, int, int]:
         columns = zip(part.offsets, part.timestamps, keys, part.values, headers, strict=False)
         for offset, timestamp, key, value, pairs in columns:
             append(offset - base_offset, timestamp, key, value, pairs)
-    return memoryview(builder.build())[HEADER.size :], times[0], max(times)
+    return memoryview(builder.build())[HEADER.size :], times[0], max(times), offset
 
 
 def _seal(header: Header, body: bytes | memoryview) -> bytes:

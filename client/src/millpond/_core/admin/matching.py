@@ -41,6 +41,9 @@ class _Number(str):
     __slots__ = ()
 
 
+_decode: Final = json.JSONDecoder(parse_int=_Number, parse_float=_Number).decode
+
+
 def _folded(text: str) -> str:
     """Return a text in the form in which it is compared: case-folded, and normalised to NFKC."""
     if text.isascii():
@@ -86,7 +89,15 @@ def has_field(field: str, value: bytes | None) -> bool:
     be in double quotes, and numbers are compared by value. JSON with more than 1,000,000 keys and values is
     not parsed, and has no fields.
     """
-    return not field or _has_field(field, value, _folded)
+    if not field:
+        return True
+    for separator in ("=", ": "):
+        path, has_value, wanted = field.partition(separator)
+        if has_value or separator == "=":
+            found = values_at(path.strip(), value or b"")
+            if found and (not has_value or _has_value(found, wanted.strip())):
+                return True
+    return False
 
 
 def record_matches(
@@ -102,41 +113,44 @@ def record_matches(
     return has_field(field, value) and has_text(text, record.key, value, *header_lines)
 
 
-def has_exact_field(field: str, value: bytes | None) -> bool:
-    """Like `has_field`, but a text must match exactly, since `aB1` and `Ab1` may be two customers."""
-    return _has_field(field, value, str)
-
-
-def _has_field(field: str, value: bytes | None, fold: Fold) -> bool:
-    value = value or b""
+def values_at(path: str, value: bytes) -> list[Any]:
+    """Return the JSON values at a path, as `has_field` finds them."""
     with suppress(ValueError, RecursionError):  # it is no JSON, or too much
         whole = value.decode(json.detect_encoding(value), "surrogatepass")
         check_size(whole)
-        root = json.loads(whole, parse_int=_Number, parse_float=_Number)
-        for separator in ("=", ": "):
-            path, has_value, wanted = field.partition(separator)
-            found = _at(root, path.strip())
-            if found and (not has_value or _has_value(found, wanted.strip(), fold)):
-                return True
-    return False
+        return _at(_decode(whole), path)
+    return []
 
 
-def _has_value(found: list[Any], wanted: str, fold: Fold) -> bool:
-    """Whether one of these JSON values is what a person means by `wanted`."""
-    if _has_whole_text((each if isinstance(each, str) else json.dumps(each) for each in found), wanted, fold):
-        return True
+def _has_value(found: list[Any], wanted: str) -> bool:
+    length_max = JOINED_MAX * len(_folded(wanted))
+    forms = forms_of(found, lambda text: _folded(text) if len(text) <= length_max else text)
+    return not forms.isdisjoint(meanings_of(wanted, _folded))
+
+
+def meanings_of(wanted: str, fold: Fold = str) -> Iterator[object]:
+    """Yield the `forms_of` those JSON values that a person may mean by a text. Without `fold`, case
+    matters.
+    """
+    yield fold(wanted)
     with suppress(ValueError, ArithmeticError):  # it is no JSON string, or an exponent is out of range
         if wanted.startswith('"'):
-            return _has_whole_text((each for each in found if type(each) is str), json.loads(wanted), fold)
-        if _NUMBER.fullmatch(wanted):
-            return Decimal(wanted) in (Decimal(each) for each in found if isinstance(each, _Number))
-    return False
+            yield (fold(json.loads(wanted)),)
+        elif _NUMBER.fullmatch(wanted):
+            yield Decimal(wanted)
 
 
-def _has_whole_text(texts: Iterator[str], wanted: str, fold: Fold) -> bool:
-    wanted = fold(wanted)
-    short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
-    return wanted in map(fold, short_enough)
+def forms_of(found: list[Any], fold: Fold = str) -> set[object]:
+    """Return the text of each of these JSON values, each string also in a tuple, and each number's value."""
+    forms: set[object] = set()
+    for each in found:
+        forms.add(text := fold(each if isinstance(each, str) else json.dumps(each)))
+        if type(each) is str:
+            forms.add((text,))
+        elif isinstance(each, _Number):
+            with suppress(ArithmeticError):
+                forms.add(Decimal(each))
+    return forms
 
 
 def _at(root: Any, whole_path: str) -> list[Any]:

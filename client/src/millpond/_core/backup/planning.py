@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
-from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Piece, TopicCopy
 from millpond.wire.records.record import TopicPartition
 
 
@@ -65,17 +65,16 @@ def fallback_copy(
     return max(found, key=lambda copy: copy.end)
 
 
-def merged(found: Iterable[Snapshot]) -> dict[str, TopicCopy]:
+def merged(found: Iterable[TopicCopy]) -> dict[str, TopicCopy]:
     """Return the copies to continue from, by topic id: the longest one of each partition."""
     copies: dict[str, TopicCopy] = {}
-    for snapshot in found:
-        for topic in snapshot.topics.values():
-            if (known := copies.get(topic.id)) is not None:
-                pairs = zip(known.partitions, topic.partitions, strict=False)
-                longer = [max(pair, key=lambda copy: copy.end) for pair in pairs]
-                rest = max(known.partitions, topic.partitions, key=len)[len(longer) :]
-                topic = TopicCopy(id=topic.id, request=topic.request, partitions=(*longer, *rest))  # noqa: PLW2901 - of both
-            copies[topic.id] = topic
+    for topic in found:
+        if (known := copies.get(topic.id)) is not None:
+            pairs = zip(known.partitions, topic.partitions, strict=False)
+            longer = [max(pair, key=lambda copy: copy.end) for pair in pairs]
+            rest = max(known.partitions, topic.partitions, key=len)[len(longer) :]
+            topic = TopicCopy(id=topic.id, request=topic.request, partitions=(*longer, *rest))  # noqa: PLW2901 - of both
+        copies[topic.id] = topic
     return copies
 
 

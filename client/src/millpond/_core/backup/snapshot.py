@@ -28,6 +28,8 @@ directory. Its last offsets and epochs may never have been the cluster's.
 SKIPS: Final = "skips"
 PAUSED_GROUPS: Final = "paused_groups"
 """Keys of a snapshot's `requests` for `GroupSkip` rows and for names. A backup omits empty lists."""
+ERASURES: Final = "erasures"
+"""The key of a snapshot's `requests` for the last erasure of each topic that has had one, by topic id."""
 
 
 class Piece(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -15,7 +16,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import erasures_pb2 as pb
-from millpond.wire.erasures import NO_END, digests_of
+from millpond.wire.erasures import NO_END, digests_of, keys_by_digest
 from millpond.wire.errors import MillpondError, NotEnoughReplicas
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
@@ -30,19 +31,29 @@ class Started(NamedTuple):
 
     topic: TopicView
     number: int
-    scheduled: int = 0
+    keys: Sequence[bytes]
+    counted_from: int
+    """The first erasure that may have removed records in this one's place (rule E7)."""
+    scheduled: Counter[bytes]
     held_up: tuple[TopicPartition, ...] = ()
     """The partitions in which an open transaction has hidden messages from the purge."""
 
 
 async def count(
     connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline
-) -> tuple[int, int]:
-    """Return how many records and how many scheduled messages an erasure would remove."""
+) -> tuple[Counter[bytes], Counter[bytes]]:
+    """Return how many records and how many scheduled messages an erasure would remove, by key."""
     scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=True)
     requests = _key_requests(_family(connection, topic), keys)
     counts = await _ask_leaders(connection, "Count", requests, deadline, attempt_s=deadline.timeout)
-    return sum(it.count for it in counts.values()), scheduled
+    return _by_key(keys, (it.by_key for it in counts.values())), scheduled
+
+
+def _by_key(keys: Sequence[bytes], by_index: Iterable[Mapping[int, int]]) -> Counter[bytes]:
+    sums = Counter[bytes]()
+    for counts in by_index:
+        sums.update({keys[index]: count for index, count in counts.items()})
+    return sums
 
 
 async def begin(
@@ -56,11 +67,13 @@ async def begin(
 
     `table_ends`: by partition, the offsets before which the caller has deleted the keys of a compacted topic.
     """
+    unfinished = [it.number for it in await _of_topic(connection, topic, deadline) if it.waiting]
+    counted_from = min([connection.view.version + 1, *unfinished])
     if table_ends is None:
         scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=False)
         topics, held_up = await _prepare(connection, topic, keys, deadline)
     else:
-        scheduled, held_up, view = 0, (), await connection.topic(topic, deadline)
+        scheduled, held_up, view = Counter(), (), await connection.topic(topic, deadline)
         topics = {topic: [table_ends.get(it.partition, 0) for it in view.partitions]}
     views = [await connection.topic(name, deadline) for name in topics]
     salt = views[0].topic_id
@@ -68,7 +81,7 @@ async def begin(
     request = pb.BeginErasureRequest(topics=named, salt=salt, digests=digests_of(keys, salt))
     response = await connection.call_any(ERASURES, "Begin", request, deadline)
     await wait_for_all_leaders(connection, response.number, deadline)
-    return Started(views[0], response.number, scheduled, held_up)
+    return Started(views[0], response.number, keys, counted_from, scheduled, held_up)
 
 
 async def _prepare(
@@ -106,7 +119,7 @@ async def _prepare(
 
 async def _cancel_scheduled(
     connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline, *, dry_run: bool
-) -> int:
+) -> Counter[bytes]:
     topic_ids = [view.topic_id for view in _family(connection, topic)]
     scheduled = connection.view.topics.get(SCHEDULED_TOPIC)
     requests = {
@@ -115,9 +128,8 @@ async def _cancel_scheduled(
         )
         for it in (scheduled.partitions if scheduled else ())
     }
-    return sum(
-        it.count for it in (await _ask_leaders(connection, "CancelScheduled", requests, deadline)).values()
-    )
+    counts = await _ask_leaders(connection, "CancelScheduled", requests, deadline)
+    return _by_key(keys, (it.by_key for it in counts.values()))
 
 
 def _family(connection: Connection, topic: str) -> list[TopicView]:
@@ -174,11 +186,39 @@ async def listed(connection: Connection, started: Started, deadline: Deadline) -
     return next((it for it in response.erasures if it.number == started.number), pb.ListedErasure())
 
 
+async def erased_by_key(connection: Connection, started: Started) -> Counter[bytes]:
+    """Return how many records a finished erasure has removed. Replicas count once (rule E7)."""
+    keys = keys_by_digest(started.keys, started.topic.topic_id)
+    request = pb.ListErasuresRequest(
+        topic_id=started.topic.topic_id, first=started.counted_from, counted=keys
+    )
+    by_log = defaultdict[tuple[bytes, int], Counter[int]](Counter)
+
+    async def ask(broker: int) -> None:
+        retry = Retry(connection, connection.deadline(None))
+        while (known := connection.view.brokers.get(broker)) and known.state == "running":
+            try:
+                response = await retry.call(broker, ERASURES, "List", request)
+            except MillpondError as error:
+                await retry.pause(error)
+                continue
+            for log in response.counts:
+                by_log[log.topic_id, log.partition] |= Counter(dict(log.by_key))
+            return
+
+    for broker in list(connection.view.brokers):
+        await ask(broker)
+    return _by_key(list(keys.values()), by_log.values())
+
+
+async def _of_topic(connection: Connection, topic: str, deadline: Deadline) -> Sequence[pb.ListedErasure]:
+    request = pb.ListErasuresRequest(topic_id=(await connection.topic(topic, deadline)).topic_id)
+    return list((await connection.call_any(ERASURES, "List", request, deadline)).erasures)
+
+
 async def is_incomplete(connection: Connection, topic: str, deadline: Deadline) -> bool:
     """Whether the topic's latest erasure is unfinished, or has found files that were set aside."""
-    request = pb.ListErasuresRequest(topic_id=(await connection.topic(topic, deadline)).topic_id)
-    response = await connection.call_any(ERASURES, "List", request, deadline)
-    return any(it.waiting or it.set_aside for it in response.erasures[-1:])
+    return any(it.waiting or it.set_aside for it in (await _of_topic(connection, topic, deadline))[-1:])
 
 
 async def of_cluster(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -66,12 +66,16 @@ class RecordReader:
         needs_proof: bool = False,
         is_uncommitted: bool = False,
         credit_bytes: int = CREDIT_BYTES,
+        stops: Container[int] = (),
     ) -> None:
         """`last_epoch`: the leader epoch of the record before `start`, if it was read.
 
         `last_record`: the last one before `start`. It is compared with the log whenever a stream is opened.
         `needs_proof`: the log counts as diverged also if compaction has removed that record.
+        `stops`: the offsets at which a result of `next` ends, if a batch does.
         """
+        self.stops = stops
+        self._behind_stop = b""
         self.is_unproven = False
         """Whether compaction had removed the last record when it was to be compared."""
         self._needs_proof = needs_proof
@@ -142,6 +146,9 @@ class RecordReader:
                 at += header.size_bytes
 
     async def _read_response(self) -> StoredBatches | None:
+        if rest := self._behind_stop:
+            self._behind_stop = b""
+            return self._verify_and_advance(rest)
         responses = self._call or await self._open()
         call = responses.call
         link = responses.link
@@ -208,6 +215,9 @@ class RecordReader:
             at += header.size_bytes
             self.offset = header.next_offset
             self.last_epoch = header.leader_epoch
+            if self.offset in self.stops:
+                self._behind_stop = data[at:]
+                break
         self.has_gaps |= has_gaps
         return None if start is None else StoredBatches(data[:at], start, self.offset, has_gaps)
 

@@ -123,6 +123,8 @@ def describe(common: CommonOptions, group: str) -> None:
         lag = each.lag_records, each.lag_seconds
         rows.append((each.topic, each.partition, each.committed, each.log_end, *lag, who))
     print_table("TOPIC PARTITION COMMITTED LOG-END LAG LAG-SECONDS MEMBER".split(), rows)
+    if any(each.is_estimate and each.lag_records for each in found.offsets):
+        print("the lag includes records that a compaction or an erase has removed")
     for key in found.offline:
         print(f"{key.topic}-{key.partition} has no leader, so its lag is unknown")
     for each in found.offsets:

@@ -17,7 +17,7 @@ from millpond.cli import reloading
 from millpond.cli.app import CommandGroup
 from millpond.cli.app_choice import chosen_app, chosen_apps
 from millpond.cli.celery_habits import advice_for
-from millpond.cli.erasing import ERASE_SECONDS, ErasureProgress, erase_options
+from millpond.cli.erasing import ERASE_SECONDS, ErasureProgress, erase_options, say_unmatched
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named, is_circular
 from millpond.cli.job_output import print_output
@@ -663,10 +663,17 @@ def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> N
 @command.command("erase")
 @click.argument("app")
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@_field
+@click.option(
+    "--field",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Jobs with this argument, such as order.id=17. Can be repeated.",
+)
 @click.option("--dry-run", is_flag=True, help="List the jobs without changing anything.")
 @erase_options
-def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str | None, dry_run: bool) -> None:
+def erase(
+    common: CommonOptions, app: str, ids: tuple[str, ...], *, field: tuple[str, ...], dry_run: bool
+) -> None:
     """Permanently erase jobs of APP from every disk, with their children and unread messages.
 
     Unfinished jobs are cancelled first, and need a worker if they have steps to undo. Schedules with the
@@ -675,9 +682,10 @@ def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str |
 
     Examples:
       millpond tasks erase shop --field customer=ann --dry-run
+      millpond tasks erase shop --field customer=ann --field customer=bob
       millpond tasks erase shop order-17 order-18
     """
-    if not ids and field is None:
+    if not ids and not field:
         raise click.UsageError("give the IDs of jobs after the app's name, or --field")
     timeout = ERASE_SECONDS if common.timeout is None else common.timeout
     erasure = _with_jobs(
@@ -687,6 +695,7 @@ def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str |
             ids, field=field, dry_run=dry_run, progress=ErasureProgress(), timeout=timeout
         ),
     )
+    say_unmatched(erasure.unmatched)
     if common.as_objects:
         common.print_object(erasure.as_dict())
         return
@@ -696,8 +705,6 @@ def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str |
     print(f"{'would erase' if dry_run else 'erased'} {counts}, in {counted(erasure.records, 'record')}")
     for task, count in erasure.tasks.items():
         print(f"  {printable(task)}: {counted(count, 'job')}")
-    if field is not None and not erasure.jobs:
-        say(f"no job has the argument {field!r}; its name and its value must match exactly")
 
 
 @command.command("delete")

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Literal
 
 import click
 
@@ -17,6 +17,7 @@ from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.erasing import ERASE_SECONDS, ErasureProgress, erase_options, print_erasure
 from millpond.cli.hints import here
+from millpond.cli.inputs import read_text
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import MoveBar
 from millpond.cli.session import CommonOptions, common, with_client
@@ -479,32 +480,43 @@ def give_up(common: CommonOptions, name: str, partition: int) -> None:
 
 @command.command("erase")
 @click.argument("name")
-@click.option("--key", "keys", multiple=True, required=True, metavar="KEY", help="A key. Can be repeated.")
+@click.option("--key", "keys", multiple=True, metavar="KEY", help="A key. Can be repeated.")
+@click.option(
+    "--keys-from",
+    "files",
+    multiple=True,
+    type=click.File("rb"),
+    help="A text file with one key on each line, or - for standard input.",
+)
 @click.option("--dry-run", is_flag=True, help="Only count what would be erased.")
 @erase_options
-def erase(common: CommonOptions, name: str, *, keys: tuple[str, ...], dry_run: bool) -> None:
+def erase(
+    common: CommonOptions, name: str, *, keys: tuple[str, ...], files: tuple[BinaryIO, ...], dry_run: bool
+) -> None:
     """Permanently erase the records of keys from the topic NAME, on every broker's disk.
 
     This covers priorities, dead letters, scheduled messages and failure reasons. Unfinished messages are
-    dropped, and later records are kept. If anything may remain, such as on a broker that is down, the command
-    says so and fails. It can be interrupted and repeated.
+    dropped, and later records are kept. The command names the keys that it has not found. If anything may
+    remain, such as on a broker that is down, it says so and fails. It can be interrupted and repeated.
 
     Examples:
       millpond topic erase events --key ann --dry-run
       millpond topic erase events --key ann --key bob
+      millpond topic erase events --keys-from closed-accounts.txt
     """
+    lines = [line.encode() for file in files for line in read_text(file).split("\n") if line]
+    if not keys and not lines:
+        raise click.UsageError("--keys-from has no keys" if files else "give --key or --keys-from")
 
     async def work(client: Client) -> None:
         erasure = await client.admin.erase(
             name,
-            keys=map(os.fsencode, keys),
+            keys=[*map(os.fsencode, keys), *lines],
             dry_run=dry_run,
             progress=ErasureProgress(),
             timeout=ERASE_SECONDS if common.timeout is None else common.timeout,
         )
         print_erasure(common, erasure, dry_run=dry_run)
-        if not erasure.records + erasure.scheduled:
-            say(f"no record has the key {' or '.join(map(repr, keys[:3]))}; a key must match byte for byte")
 
     with_client(common, work)
 

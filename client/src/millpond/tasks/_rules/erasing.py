@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
@@ -14,7 +14,7 @@ from millpond._jobs.history import run_of
 from millpond._jobs.owner.commands import Described, Erase, Rewrite
 from millpond._jobs.owner.records import owned_of
 from millpond.tasks._rules.batches import AT_ONCE
-from millpond.tasks._rules.erasure_search import Search
+from millpond.tasks._rules.erasure_search import Found, Search, StateKey, Wanted
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all
 from millpond.tasks._rules.port import Port
@@ -37,105 +37,112 @@ class JobErasure(AsDict):
     """The number of records: messages, dead letters, and versions of statuses and steps."""
     rewritten_bytes: int
     """The size of the segments that were written again, on all brokers together."""
+    unmatched: tuple[str, ...] = ()
+    """The IDs and fields for which nothing was found. They may be misspelled, or have been erased before."""
 
 
 class Logs(Protocol):
     """The logs of one app."""
 
     async def read(self, search: Search) -> None:
-        """Show every message and every record of the state topic to a search."""
+        """Show a search the messages and the records of the state topic that it has not seen yet."""
 
     async def state_ends(self) -> dict[int, int]:
         """Return the end of each partition of the state topic."""
 
-    async def remove(self, search: Search, state_ends: Mapping[int, int]) -> None:
-        """Begin to remove the messages that a search has found, and its keys' records below these offsets."""
+    async def remove(self, found: Found, state_ends: Mapping[int, int]) -> None:
+        """Begin to remove the messages that were found, and the keys' records below these offsets."""
 
     async def wait(self, obstacles: Collection[str]) -> None:
         """Pause before the next try. Raises ErasureIncomplete once the time is up."""
 
 
-async def find_jobs(search: Search, logs: Logs) -> None:
-    """Read the logs until a further pass would find nothing more."""
+async def find_jobs(search: Search, logs: Logs) -> Found:
+    """Read the logs up to their present ends."""
     await logs.read(search)
-    while search.end_pass():
-        await logs.read(search)
+    return search.found()
 
 
-async def erase_jobs(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str], own_id: str = "") -> None:
+async def erase_jobs(
+    jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str], own_id: str = ""
+) -> Found:
     """Erase what a search finds. `owners` has a job id for each partition of the state topic. `own_id` is
     the job that erases.
     """
     port = jobs.port
     await ask(port, Erase(owners[0], ""))  # no job has this run, so it only checks the permission
-    await find_jobs(search, logs)
-    if own_id in search.asked:
+    found = await find_jobs(search, logs)
+    if own_id in found.asked:
         raise InvalidRequest(
             reason=f"job {own_id} would cancel itself; enqueue the erase as a job of its own, not as a child"
         )
     if search.schedules:
         await _remove_schedules(port, search)
-        await find_jobs(search, logs)
-    search.finds_all = False
-    await _replace_by_markers(jobs, search, logs, owners)
-    rewrites = search.rewrites(owners)
+        found = await find_jobs(search, logs)
+    search.wanted.has_begun = True
+    ended: set[str] = set()
+    while found.jobs.keys() - ended:
+        obstacles = await _end_jobs(
+            jobs, search.wanted, found, [run for run in found.jobs if run not in ended]
+        )
+        ended = found.jobs.keys() - obstacles.keys()
+        if obstacles:
+            await logs.wait(obstacles.values())
+            continue
+        found = await find_jobs(search, logs)
+        if found.jobs.keys() - ended:  # as a clean-up's children
+            continue
+        if unfinished := await _replace_by_markers(port, found, logs, owners):
+            ended -= {run for run, it in found.jobs.items() if it.id in unfinished}
+            await logs.wait([f"job {job} to end" for job in unfinished])
+        else:
+            found = await find_jobs(search, logs)
+    rewrites = _rewrites(found, found.keys, owners)
     while True:
         # After the first round, no key gets the data again. The second puts all values above `ends`.
         needing = await _send(port, rewrites)
         ends = await logs.state_ends()
         if not (needing := needing or await _send(port, rewrites)):
-            await logs.remove(search, ends)
-            return
+            await logs.remove(found, ends)
+            return found
         await logs.wait([_needed_by(job) for job in needing])
 
 
-async def _replace_by_markers(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str]) -> None:
-    """End all jobs of a search, and replace their records. The search then has all their keys."""
-    ended: set[str] = set()
-    while search.jobs.keys() - ended:
-        obstacles = await _end_jobs(jobs, search, [run for run in search.jobs if run not in ended])
-        ended = search.jobs.keys() - obstacles.keys()
-        if obstacles:
-            await logs.wait(obstacles.values())
-            continue
-        await find_jobs(search, logs)
-        if search.jobs.keys() - ended:  # as a clean-up's children
-            continue
-        # A marker does not say where copies are, so those go first.
-        while needing := await _send(jobs.port, search.rewrites(owners, only_copies=True)):
-            await logs.wait([_needed_by(job) for job in needing])
-        commands = [Erase(job, run) for job, _, run in search.edits]
-        # A repeated erasure finds children through their parents, so children go first.
-        commands += [
-            Erase(it.id, run) for run, it in reversed(search.jobs.items()) if run not in search.spared
-        ]
-        if unfinished := await _send(jobs.port, commands):
-            ended -= {run for run, it in search.jobs.items() if it.id in unfinished}
-            await logs.wait([f"job {job} to end" for job in unfinished])
-        else:
-            await find_jobs(search, logs)
+def _rewrites(found: Found, keys: Iterable[StateKey], owners: Sequence[str]) -> list[Rewrite]:
+    return [Rewrite(found.keys[key][0] or owners[key[0]], key[1], found.keys[key][1]) for key in keys]
+
+
+async def _replace_by_markers(port: Port, found: Found, logs: Logs, owners: Sequence[str]) -> list[str]:
+    """Replace the records of ended jobs, and return the jobs that turn out to be unfinished."""
+    # A marker does not say where copies are, so those go first.
+    while needing := await _send(port, _rewrites(found, sorted(found.with_copies), owners)):
+        await logs.wait([_needed_by(job) for job in needing])
+    commands = [Erase(job, run) for job, _, run in found.edits]
+    # A repeated erasure finds children through their parents, so children go first.
+    commands += [Erase(it.id, run) for run, it in reversed(found.jobs.items()) if not it.is_spared]
+    return await _send(port, commands)
 
 
 async def _remove_schedules(port: Port, search: Search) -> None:
     """Remove the schedules that would make further jobs with the wanted argument."""
     for name in sorted(search.schedules):
         (stored,) = await port.get([f"schedule:{name}"])
-        if (schedule := decode_schedule(stored.value or b"null")) and search.matches(schedule.call):
+        if (schedule := decode_schedule(stored.value or b"null")) and search.wanted.fields_of(schedule.call):
             await remove_schedule(port, name)
 
 
-async def _end_jobs(jobs: Jobs, search: Search, runs: Sequence[str]) -> dict[str, str]:
+async def _end_jobs(jobs: Jobs, wanted: Wanted, found: Found, runs: Sequence[str]) -> dict[str, str]:
     """Cancel the unfinished jobs among these runs. Returns the runs that cannot be erased yet, and why."""
-    edit_times = {at_ms for _, at_ms, _ in search.edits}
+    edit_times = {at_ms for _, at_ms, _ in found.edits}
 
     async def obstacle(run: str) -> str:
-        found = search.jobs[run]
+        job = found.jobs[run]
         try:
-            status = (await jobs.inspect(found.id, found.lane)).status
+            status = (await jobs.inspect(job.id, job.lane)).status
         except UnknownJob:
             return ""
         call = status.call
-        if run_of(call) != run or run in search.spared or search.is_of_another(call):
+        if run_of(call) != run or job.is_spared or wanted.fields_of(call) is None:
             return ""
         if not status.is_final:
             # A cancellation would also drop a debounced call that is to be kept.
@@ -148,9 +155,9 @@ async def _end_jobs(jobs: Jobs, search: Search, runs: Sequence[str]) -> dict[str
             if message is not None and message.place == "leased":
                 return f"job {call.id}, which a worker still has"
         is_counted = status.phase == "done" or (call.member is not None and call.member.collects)
-        then = await jobs.read(found.batch) if found.batch and is_counted else None
+        then = await jobs.read(job.batch) if job.batch and is_counted else None
         if then is not None and not then.is_final:
-            return _needed_by(found.batch)
+            return _needed_by(job.batch)
         return ""
 
     obstacles = list[str]()

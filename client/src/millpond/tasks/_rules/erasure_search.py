@@ -1,24 +1,26 @@
 """Finds the jobs to erase, and the keys of the records that hold their data (rule J29).
 
-A `Search` is shown every record of the app, in passes. It keeps only what belongs to the wanted jobs, so a
-record may be recognized only in the pass after the one that found its job. `erasing` runs the passes.
+A `Search` is shown each record of the app once, and notes which run it belongs to. `Search.found` then walks
+from the wanted runs to their children, and collects their records.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
-from msgspec import json
+from msgspec import Struct, json
 
-from millpond._core.admin.matching import has_exact_field
+from millpond._core.admin.matching import forms_of, meanings_of, values_at
 from millpond._jobs.call import TaskCall, decode_call
-from millpond._jobs.history import Entry, decode_chunk, digest_of, run_of
+from millpond._jobs.history import decode_chunk, digest_of, run_of
 from millpond._jobs.ids import id_of_named_batch
 from millpond._jobs.output.stored import decode_output
-from millpond._jobs.owner.commands import Copies, Rewrite
+from millpond._jobs.owner.commands import Copies
 from millpond._jobs.owner.effects import decode_edit
 from millpond._jobs.owner.erasing import ids_in
 from millpond._jobs.owner.output import DIGEST_DIGITS
@@ -27,8 +29,7 @@ from millpond._jobs.owner.steps import CHUNK_PREFIX, decode_head
 from millpond._jobs.status import Status, decode_status
 from millpond.tasks._rules.leftovers import REJECTED_JOB, UNREAD_MESSAGE
 from millpond.tasks._rules.schedules import decode_schedule
-from millpond.wire.errors import InvalidConfig
-from millpond.wire.jobs import FIFO, NO_MESSAGE
+from millpond.wire.jobs import FIFO, JOB, NO_MESSAGE
 
 _PARTS: Final = ("steps", "slot", "step", "signals", "inbox", "message", "sent")
 """The kinds of a history's keys, whose second part is the run. Groups have only ids, and stay."""
@@ -37,137 +38,110 @@ _NOTES: Final = {"progress": 2, "running": 3}
 _WRAPPED: Final = {UNREAD_MESSAGE: "value.", REJECTED_JOB: "arguments."}
 """Where a leftover has the values that its caller sent."""
 
+StateKey = tuple[int, str]
+"""A partition of the state topic, and a key."""
 
-class FoundJob(NamedTuple):
-    """A job to erase, as the latest record that was read describes it."""
+
+class Wanted:
+    """The jobs that an erase is for: those with these ids, or with one of these fields of the same name."""
+
+    def __init__(self, ids: Collection[str], fields: Collection[str], own_task: str = "") -> None:
+        """`own_task` is the task that erases. Its jobs are likely to have the argument, and are kept."""
+        self.ids = set(ids)
+        self.own_task = own_task
+        self.has_begun = False
+        """Whether the erasure has begun. A later call of the customer is then kept."""
+        self.matched: set[str] = set()
+        """The ids and fields for which something was found."""
+        self._path = ""
+        self._fields = defaultdict[object, set[str]](set)
+        for each in fields:
+            path, _, value = each.partition("=")
+            self._path = path.strip()
+            for meaning in meanings_of(value.strip()):
+                self._fields[meaning].add(each)
+
+    def fields_of(self, call: TaskCall) -> set[str] | None:
+        """Return the wanted fields that a call has, or None if it has another customer's value."""
+        wrapper = _WRAPPED.get(call.task, "")
+        forms = forms_of(values_at(wrapper + self._path, bytes(call.arguments))) if self._path else set()
+        fields = {each for form in forms for each in self._fields.get(form, ())}
+        return fields if fields or not forms or "null" in forms or wrapper or call.id in self.ids else None
+
+
+class Run(Struct, gc=False):
+    """What is known of one run of a job. Calls of other customers add only `is_shared`."""
 
     id: str
-    lane: str
-    batch: str
-    """The batch that it belongs to, or that of its parent's step."""
-    task: str
+    task: str = ""
+    """Empty if it has no call that could be wanted."""
+    lane: str = ""
+    batch: str = ""
+    partition: int | None = None
+    """That of its status, if it has had one."""
+    is_shared: bool = False
+    """Whether it has had another customer's call. Its children may then be that customer's."""
+    is_spared: bool = False
+    """Whether it is now another customer's. It then loses only its earlier values."""
+    has_failed: bool = False
+    orders: tuple[str, ...] = ()
+    results: tuple[tuple[str, int, int], ...] = ()
+    """Each batch for which it has had a result, with its index and its end."""
+    messages: dict[tuple[str, str], bool] = {}
+    """By lane and key: whether the message is to go even if the run is spared."""
+
+
+@dataclass
+class Found:
+    """What is to be erased."""
+
+    jobs: dict[str, Run] = field(default_factory=dict)
+    """By run, parents first."""
+    asked: dict[str, str] = field(default_factory=dict)
+    """The tasks of these jobs by id, without the spared ones and those left from interrupted erasures."""
+    edits: list[tuple[str, int, str]] = field(default_factory=list)
+    """The debounced calls that have waited: the job that each waited for, its time, and its run."""
+    messages: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    """The keys of messages, by lane."""
+    keys: dict[StateKey, tuple[str, Copies | None]] = field(default_factory=dict)
+    """The `job` and `copies` of each key's `Rewrite`. An empty job stands for any of the partition."""
+    with_copies: set[StateKey] = field(default_factory=set)
+    """Those of the keys that belong to jobs which stay, and have copies."""
 
 
 class Search:
-    """What is known about the jobs with these ids or this argument. Raises InvalidConfig."""
+    """An index of an app's records. It has names and ids, and none of their data."""
 
-    def __init__(self, ids: Collection[str], field: str | None, own_task: str = "") -> None:
-        """`own_task` is the task that erases. Its jobs are likely to have the argument, and are kept."""
-        path, _, value = field.partition("=") if isinstance(field, str) else ("", "", "")
-        if field is not None and not (path.strip() and value.strip()):  # a bare name would match everyone
-            raise InvalidConfig(key="field", reason=f"must be NAME=VALUE, not {field!r}")
-        if isinstance(ids, str) or not (ids or field):
-            raise InvalidConfig(key="ids", reason="give a list of job IDs, or a field")
-        self._named = set(ids)
-        self._field = field
-        self._path = path
-        self._own_task = own_task
-        self.finds_all = True
-        """False once the erasure has begun. A later call of the customer is then kept."""
-        self.jobs: dict[str, FoundJob] = {}
-        """By run, which tells the jobs that have had one id apart."""
-        self.spared: set[str] = set()
-        """The runs that have continued as another customer's. They lose only their earlier values."""
-        self.edits: set[tuple[str, int, str]] = set()
-        """The debounced calls that have waited: the job that each waited for, its time, and its run."""
-        self.schedules: set[str] = set()
-        self.messages: dict[str, set[str]] = defaultdict(set)
-        """The keys of messages, by lane."""
-        self.keys: dict[tuple[int, str], str | None] = {}
-        """By partition and name, the state keys with data. One that stays has its run, which may be empty."""
-        self._runs: set[str] = set()
-        """Those of `jobs`, and of the markers of earlier erasures, which may have been interrupted."""
-        self._asked: set[str] = set()
-        """The runs and ids that this search is for. Other jobs are left from interrupted erasures."""
-        self._ids: set[str] = set()
-        self._outputs: set[str] = set()
-        self._orders: set[str] = set()
-        self._step_batches: dict[str, str] = {}
-        """The run that has started each batch of children."""
-        self._of_others: set[str] = set()
-        self._ids_of_others: set[str] = set()
-        self._shared: set[str] = set()
-        """The runs that have had another customer's call. Their children may be that customer's."""
-        self._parents: set[str] = set()
-        self._child_batches: set[str] = set()
-        self._erased_ids: set[str] = set()
-        """These three and `spared` follow from those above, once a pass has seen each job's last record."""
-        self._knowledge: object = None
-        self._failed: set[str] = set()
-        self._results: dict[str, set[tuple[int, int, str]]] = defaultdict(set)
-        """By batch: the index, the end and the id of each wanted child that has a result."""
-        self._copies: dict[str, Copies] = {}
-        """By run: what other jobs have stored of the wanted ones."""
-        self._holders: dict[str, str] = {}
-        """The id of the job of each run whose keys stay."""
-
-    @property
-    def asked(self) -> dict[str, str]:
-        """The task of each job that was asked for, unless its id now names a job that stays."""
-        found = sorted(it for run, it in self.jobs.items() if run in self._asked)
-        return {it.id: it.task for it in found if it.id not in self._ids_of_others}
-
-    def end_pass(self) -> bool:
-        """Return whether the pass has learned something with which another pass could find more."""
-        self.spared = set(self._of_others)
-        self._child_batches = {it for it, run in self._step_batches.items() if run not in self.spared}
-        self._parents = self.jobs.keys() - self._shared
-        self._erased_ids = self._ids - self._ids_of_others
-        facts = self._runs, self._orders, self._child_batches, self._failed, self._copies, self._erased_ids
-        known, results = self._knowledge, sum(map(len, self._results.values()))
-        self._knowledge = *map(len, facts), len(self._asked), results, self.spared, self._parents
-        return self._knowledge != known and bool(self._runs)
-
-    def matches(self, call: TaskCall) -> bool:
-        """Whether a call has the wanted argument."""
-        wrapper = _WRAPPED.get(call.task, "")
-        return self._field is not None and has_exact_field(wrapper + self._field, bytes(call.arguments))
-
-    def is_of_another(self, call: TaskCall) -> bool:
-        """Whether a call has another value in the argument, so that it belongs to another customer."""
-        arguments = bytes(call.arguments)
-        if self._field is None or call.id in self._named or not has_exact_field(self._path, arguments):
-            return False
-        return not (self.matches(call) or has_exact_field(f"{self._path}=null", arguments))
-
-    def _takes(self, call: TaskCall) -> bool:
-        """Note a call if it is wanted, and return whether it is."""
-        run = run_of(call)
-        is_named = (self.finds_all and call.id in self._named) or (
-            (self.finds_all or call.is_follow_up) and call.task != self._own_task and self.matches(call)
-        )
-        batch = call.member.batch if call.member else ""
-        receiver = json.decode(call.arguments)["job"] if call.task == UNREAD_MESSAGE else None
-        is_wanted = (
-            is_named
-            or (run in self._runs and (run not in self._of_others or self.matches(call)))
-            or batch in self._child_batches
-            or call.parent_run in self._parents
-            or receiver in self._erased_ids
-        )
-        if run in self._runs and self.is_of_another(call):
-            self._shared.add(run)
-        if not is_wanted or self.is_of_another(call):
-            return False
-        self._add(run, call.id)
-        self.jobs[run] = FoundJob(call.id, call.lane, batch, call.task)
-        if is_named or not self._asked.isdisjoint((self._step_batches.get(batch), call.parent_run, receiver)):
-            self._asked |= {run, call.id}
-        if call.pause_label is not None:
-            self._orders.add(call.order)
-        return True
-
-    def _add(self, run: str, job: str) -> None:
-        self._runs.add(run)
-        self._ids.add(job)
-        self._outputs.add(digest_of(run)[:DIGEST_DIGITS])
+    def __init__(self, wanted: Wanted) -> None:
+        self.wanted: Final = wanted
+        self.schedules: dict[str, int] = {}
+        """The schedules that have had a wanted field, with their partitions."""
+        self._runs: dict[str, Run] = {}
+        self._asked: dict[str, None] = {}
+        self._marked: dict[str, None] = {}
+        """The runs with the markers of earlier erasures, which may have been interrupted."""
+        self._latest: dict[str, str] = {}
+        """By id, the run of the last status."""
+        self._children = defaultdict[tuple[str, str], dict[str, None]](dict)
+        """The runs that name a parent's run, a batch, or the job that their unread message was for."""
+        self._keys = defaultdict[tuple[str, str], set[StateKey]](set)
+        """The keys that name a run, an output, a job or an order."""
+        self._edits: dict[str, tuple[int, str, int]] = {}
+        self._steps = defaultdict[str, dict[str, str]](dict)
+        """By run and batch, the name of the step that has started those children."""
+        self._quotes = defaultdict[str, set[tuple[str, tuple[str, str] | None]]](set)
+        """By id: the runs whose errors name it, each with its message if that has ended with the error."""
 
     def see_message(self, lane: str, key: bytes | None, value: bytes | None) -> None:
         """Read a message of a lane, be it scheduled, queued, settled or dead."""
         with suppress(ValueError, RecursionError):  # it is not a job
             call = decode_call(value or b"")
-            if key and call.kind == "job" and self._takes(call):
-                self.messages[lane].add(key.decode())
+            if key and call.kind == "job":
+                run, fields = self._see_call(call)
+                if fields is not None:
+                    run.messages[lane, key.decode()] = bool(fields) or run.messages.get(
+                        (lane, key.decode()), False
+                    )
 
     def see_state(self, partition: int, key: bytes | None, value: bytes | None) -> None:
         """Read a record of the state topic, even one that was replaced. Each partition comes in order."""
@@ -175,94 +149,149 @@ class Search:
             return
         with suppress(ValueError, RecursionError):  # any writer of the topic can corrupt a record
             name = key.decode()
-            for target, run in self._keys_in(name, value):
-                self.keys[partition, target] = run
+            kind, _, rest = name.partition(":")
+            if kind == "job":
+                self._see_status(partition, decode_status(value))
+            elif kind in _PARTS:
+                self._keys["run", rest.partition(":")[0]].add((partition, name))
+                self._see_history(rest.partition(":")[0], name, value)
+            elif kind == "output":
+                names = name, *(chunk.key for chunk in decode_output(value).chunks)
+                self._keys["output", rest[:DIGEST_DIGITS]].update((partition, it) for it in names)
+            elif kind in _NOTES:
+                self._keys["job", name.split(":", _NOTES[kind])[-1]].add((partition, name))
+            elif name.startswith(FIFO):
+                self._keys["order", rest.partition(":")[0]].add((partition, name))
+            elif kind == "next" and self._see_call(call := decode_edit(value).call)[1] is not None:
+                self._edits[run_of(call)] = partition, rest, call.enqueued_ms
+            elif kind == "schedule" and (schedule := decode_schedule(value)):
+                fields = self.wanted.fields_of(schedule.call)
+                if fields and not self.wanted.has_begun:
+                    self.wanted.matched |= fields
+                    self.schedules[rest] = partition
 
-    def _keys_in(self, key: str, value: bytes) -> Iterator[tuple[str, str | None]]:
-        """Yield the entries of `keys` that follow from a record."""
-        kind, _, rest = key.partition(":")
-        if kind == "job":
-            status = decode_status(value)
-            if self._see_status(status):
-                self._holders[run_of(status.call)] = status.call.id
-                yield key, run_of(status.call)
-        elif kind in _PARTS:
-            run = rest.partition(":")[0]
-            self._see_history(run, key, value)
-            if run in self.spared or (run in self._copies and run not in self._runs):
-                yield key, run
-            elif run in self._runs:
-                yield key, None
-        elif kind == "output" and rest[:DIGEST_DIGITS] in self._outputs:
-            if all(digest_of(run)[:DIGEST_DIGITS] != rest[:DIGEST_DIGITS] for run in self.spared):
-                yield from ((it, None) for it in (key, *(chunk.key for chunk in decode_output(value).chunks)))
-        elif kind in _NOTES and key.split(":", _NOTES[kind])[-1] in self._ids:
-            yield key, None
-        elif kind == "next" and self._takes(call := decode_edit(value).call):
-            self.edits.add((rest, call.enqueued_ms, run_of(call)))
-            yield key, ""
-        elif kind == "schedule" and (schedule := decode_schedule(value)) and self.matches(schedule.call):
-            if self.finds_all:
-                self.schedules.add(rest)
-                yield key, ""
-        elif key.startswith(FIFO) and rest.partition(":")[0] in self._orders:
-            yield key, ""
+    def _run_of(self, call: TaskCall) -> Run:
+        return self._runs.get(name := run_of(call)) or self._runs.setdefault(name, Run(call.id))
 
-    def _see_status(self, status: Status) -> bool:
-        """Return whether a job's record has data to erase."""
-        call = status.call
-        run = run_of(call)
+    def _see_call(self, call: TaskCall) -> tuple[Run, set[str] | None]:
+        """Return a call's run, and `Wanted.fields_of`."""
+        wanted, run = self.wanted, self._run_of(call)
+        if (fields := wanted.fields_of(call)) is None:
+            run.is_shared = True
+            return run, None
+        names = (
+            set(fields)
+            if call.task != wanted.own_task and (call.is_follow_up or not wanted.has_begun)
+            else set()
+        )
+        if call.id in wanted.ids and not wanted.has_begun:
+            names.add(call.id)
+        if names:
+            wanted.matched |= names
+            self._asked[run_of(call)] = None
+        run.task, run.lane, run.batch = (
+            sys.intern(call.task),
+            sys.intern(call.lane),
+            call.member.batch if call.member else "",
+        )
+        if call.pause_label is not None and call.order not in run.orders:
+            run.orders += (call.order,)
+        receiver = json.decode(call.arguments)["job"] if call.task == UNREAD_MESSAGE else ""
+        for link in ("run", call.parent_run), ("batch", run.batch), ("job", receiver):
+            if link[1]:
+                self._children[link][run_of(call)] = None
+        return run, fields
+
+    def _see_status(self, partition: int, status: Status) -> None:
+        call, name = status.call, run_of(status.call)
+        self._latest[call.id] = name
         if status.is_erased:
-            self._add(run, call.id)
-            return False
-        is_wanted = self._takes(call)
-        if is_wanted:
-            self._of_others.discard(run)
-            self._ids_of_others.discard(call.id)
-            if status.errors:
-                self._failed.add(call.id)
+            self._marked[name] = None
+            self._run_of(call).is_spared = False
+            return
+        run, fields = self._see_call(call)
+        run.partition = partition
+        run.is_spared = fields is None or (run.is_spared and not fields)
+        message = None if call.token == NO_MESSAGE else (call.lane, call.message_key)
+        if not run.is_spared:
+            run.has_failed |= bool(status.errors)
+            if message:  # it may be gone from all but the queue's state
+                run.messages[message] = True
             if status.phase == "done" and call.member:
-                self._results[call.member.batch].add((call.member.index, status.finished_ms or 0, call.id))
-        elif call.id in self._ids:
-            self._ids_of_others.add(call.id)
-            if run in self._runs:
-                self._of_others.add(run)
-        quotes_error = self._see_errors(run, status.errors)
-        if (is_wanted or (quotes_error and status.is_final)) and call.token != NO_MESSAGE:
-            self.messages[call.lane].add(call.message_key)  # it may be gone from all but the queue's state
+                run.results = tuple(
+                    {*run.results, (call.member.batch, call.member.index, status.finished_ms or 0)}
+                )
+        for job in ids_in(status.errors) if status.errors else ():
+            self._quotes[job].add((name, message if status.is_final else None))
         if status.has_history_inside:
-            self._see_history(run, HEAD, bytes(owned_of(status).journal))
-        return run in self._runs or run in self._copies
-
-    def _see_errors(self, run: str, errors: object) -> bool:
-        quoted = ids_in(errors) & self._failed if errors and self._failed else None
-        if quoted:
-            self._copies.setdefault(run, Copies()).failed.update(quoted)
-        return bool(quoted)
+            self._see_history(name, HEAD, bytes(owned_of(status).journal))
 
     def _see_history(self, run: str, key: str, value: bytes) -> None:
-        for entry in _entries_in(key, value):
-            self._see_errors(run, entry.error)
+        if key.startswith(HEAD):
+            for name, part in (decode_head(value).parts or {}).items():
+                self._see_history(run, name, bytes(part))
+        for entry in decode_chunk(value) if key.startswith(CHUNK_PREFIX) else ():
+            for job in ids_in(entry.error) if entry.error else ():
+                self._quotes[job].add((run, None))
             if entry.kind == "jobs" and entry.batch:
-                batch = id_of_named_batch(entry.batch)
-                if run in self._runs:
-                    self._step_batches[batch] = run
-                for end in self._results.get(batch, ()):
-                    self._copies.setdefault(run, Copies()).results.add((entry.name, *end))
+                self._steps[run][id_of_named_batch(entry.batch)] = entry.name
 
-    def rewrites(self, owners: Sequence[str], *, only_copies: bool = False) -> list[Rewrite]:
-        """Return the command for each key. `owners` has a job id for each partition."""
-        commands = []
-        for (partition, key), run in self.keys.items():
-            if only_copies and (run not in self._copies or run in self._runs - self.spared):
-                continue
-            copies = None if run is None else self._copies.get(run, Copies())
-            commands.append(Rewrite(self._holders.get(run or "", owners[partition]), key, copies))
-        return commands
+    def _with_descendants(self, roots: Iterable[str]) -> dict[str, Run]:
+        runs: dict[str, Run] = {}
+        waiting = list(roots)
+        for name in waiting:  # the list grows meanwhile
+            if name not in runs:
+                run = runs[name] = self._runs[name]
+                links = [] if run.is_shared else [("run", name)]
+                if not run.is_spared:
+                    links += [("batch", it) for it in self._steps.get(name, ())]
+                    links += [("job", run.id)] if self._latest.get(run.id, name) == name else []
+                waiting.extend(child for link in links for child in self._children.get(link, ()))
+        return runs
 
+    def found(self) -> Found:
+        """Return what is to be erased, according to the records so far."""
+        runs = self._with_descendants([*self._asked, *self._marked])
+        found = Found(jobs={name: run for name, run in runs.items() if run.task})
+        for name, run in sorted(self._with_descendants(self._asked).items(), key=lambda it: it[1].id):
+            latest = runs.get(self._latest.get(run.id, name))
+            if latest is not None and not latest.is_spared:
+                found.asked[run.id] = run.task
+        copies = defaultdict[str, Copies](Copies)
+        results = defaultdict[str, list[tuple[int, int, str]]](list)
+        for name, run in runs.items():
+            for (lane, key), is_certain in run.messages.items():
+                if is_certain or not run.is_spared:
+                    found.messages[lane].add(key)
+            for holder, message in self._quotes.get(run.id, ()) if run.has_failed else ():
+                copies[holder].failed.add(run.id)
+                if message:
+                    found.messages[message[0]].add(message[1])
+            for batch, index, finished_ms in run.results:
+                results[batch].append((index, finished_ms, run.id))
+            if edit := self._edits.get(name):
+                found.edits.append((*edit[1:], name))
+                found.keys[edit[0], f"next:{edit[1]}"] = "", Copies()
+            for order in run.orders:
+                found.keys |= dict.fromkeys(sorted(self._keys.get(("order", order), ())), ("", Copies()))
+            gone = [] if run.is_spared else [("run", name), ("output", digest_of(name)[:DIGEST_DIGITS])]
+            for link in ("job", run.id), *gone:
+                found.keys |= dict.fromkeys(sorted(self._keys.get(link, ())), ("", None))
+        for holder, steps in self._steps.items():
+            for batch in steps.keys() & results.keys():
+                copies[holder].results.update((steps[batch], *end) for end in results[batch])
+        for name in (*runs, *sorted(copies)):
+            self._add_rewritten(found, name, copies, stays=name not in runs or runs[name].is_spared)
+        for name, partition in self.schedules.items():
+            found.keys[partition, f"schedule:{name}"] = "", Copies()
+        return found
 
-def _entries_in(key: str, value: bytes) -> list[Entry]:
-    if key.startswith(HEAD):
-        parts = decode_head(value).parts or {}
-        return [entry for name, part in parts.items() for entry in _entries_in(name, bytes(part))]
-    return decode_chunk(value) if key.startswith(CHUNK_PREFIX) else []
+    def _add_rewritten(self, found: Found, name: str, copies: dict[str, Copies], *, stays: bool) -> None:
+        """Add the keys of a run that are written again: its status, and its history if it stays."""
+        run = self._runs.get(name) or Run("")
+        keys = dict.fromkeys(sorted(self._keys.get(("run", name), ())), name) if stays else {}
+        if run.partition is not None:
+            keys[run.partition, JOB + run.id] = self._latest[run.id]
+        found.keys |= {key: (run.id, copies.get(its, Copies())) for key, its in keys.items()}
+        if stays and name in copies:
+            found.with_copies |= keys.keys()

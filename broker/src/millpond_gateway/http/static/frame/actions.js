@@ -115,6 +115,9 @@ function Confirmation({ label, confirm, run, done, danger, close }) {
     <//>`;
 }
 
+// Asks the question of an `Action` with these properties.
+export const confirmAction = (props) => opened.set((close) => html`<${Confirmation} ...${props} close=${close} />`);
+
 // A button that calls `run`, after the question `confirm` if there is one, or that opens `dialog`.
 // `confirm` is {title, body, label, typed, disabled}, or a function that counts first and then returns that.
 export function Action(props) {
@@ -125,7 +128,7 @@ export function Action(props) {
   async function onClick(event) {
     if (event.detail > 1) return; // after the first click of a double click, another row may lie under the pointer
     if (dialog) return opened.set(dialog);
-    if (confirm) return opened.set((close) => html`<${Confirmation} ...${props} close=${close} />`);
+    if (confirm) return confirmAction(props);
     if (isBusy) return;
     setBusy(true);
     try {

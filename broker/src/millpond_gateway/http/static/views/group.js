@@ -68,7 +68,7 @@ function Members({ found }) {
     { label: "PID", number: true, cell: (row) => row.pid ?? "–" },
     { label: "Address", cell: (row) => row.address, sort: (row) => row.address },
     { label: "Partitions", wide: true, cell: (row) => row.partitions.map(nameOf).join(", ") || "none" },
-    numeric("Lag in records", "lag"),
+    { ...numeric("Lag in records", "lag"), cell: (row) => about({ is_estimate: found.offsets.some((each) => each.is_estimate) }, row.lag) },
   ];
   return html`<${List} name="members" rows=${rows} columns=${columns} rowKey=${(row) => row.id}
     text=${(row) => `${row.id} ${row.client_id} ${row.address} ${row.host ?? ""} ${row.pid ?? ""}`} empty="The group has no members." />`;

@@ -1,6 +1,7 @@
 // One key of a work queue: its backlog and why it waits. Every action on this page concerns only that key.
 import { Action, api, Badge, Card, Code, duration, Facts, href, html, Loaded, Page, plural, Stats, Tabs, Time, url, useData, useRights, useTab } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
+import { EraseKey } from "./erase.js";
 import { causeOf } from "./key-lists.js";
 import { Messages, STATES, stateTiles } from "./queue.js";
 import { Pause } from "./queues.js";
@@ -18,22 +19,6 @@ function Skip({ queue: { topic, group }, failed: { id, reason }, allowed }) {
   return html`<${Action} label="Skip message" danger allowed=${allowed} confirm=${confirm} run=${run} done="Message skipped." />`;
 }
 
-const ERASE_SECONDS = 3600;
-
-function Erase({ topic, selection, label }) {
-  const keys = [selection.key ?? { base64: selection.key_base64 }];
-  const erase = (dry_run, signal) => api("POST", url`/v1/topics/${topic}/erase`, { body: { keys, dry_run }, seconds: ERASE_SECONDS, signal });
-  const amount = ({ records, scheduled }) => `${plural(records, "record")} and ${plural(scheduled, "scheduled message")}`;
-  const confirm = async ({ signal }) => ({
-    title: `Erase the key “${label}”?`,
-    body: html`<p>This permanently erases ${amount(await erase(true, signal))} from ${topic}, on every broker's disk.
-      That includes finished messages and dead letters, and no other group or consumer gets them either.</p>`,
-    typed: topic,
-  });
-  return html`<${Action} label="Erase key" danger allowed=${useRights()("administer", "topic", topic)} confirm=${confirm}
-    run=${({ signal }) => erase(false, signal)} done=${(erased) => `Erased ${amount(erased)}.`} />`;
-}
-
 function Actions({ queue, selection, label, isPaused, canPause }) {
   const { topic, group } = queue;
   const allowed = useRights()("administer", "group", group);
@@ -44,7 +29,7 @@ function Actions({ queue, selection, label, isPaused, canPause }) {
     ${canPause && html`<${Pause} queue=${{ topic, group, paused: isPaused }} selection=${selection} />`}
     <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state: "unfinished", ...selection }} action="purge" noun="message" label="Purge key"
       which=${`All unfinished messages with the key “${label}”.`} allowed=${allowed && queue.ready + queue.leased + queue.waiting > 0} />
-    <${Erase} topic=${topic} selection=${selection} label=${label} />`;
+    <${EraseKey} topic=${topic} selection=${selection} label=${label} />`;
 }
 
 function Blocker({ queue: { topic, group }, first }) {

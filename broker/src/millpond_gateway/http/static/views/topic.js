@@ -3,6 +3,7 @@ import {
   about, Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, Incomplete, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats,
   Tabs, url, useData, useRights, useTab, wholeList,
 } from "../frame/index.js";
+import { AskForKeyToErase } from "./erase.js";
 import { GROUP_COLUMNS } from "./groups.js";
 import { History } from "./history.js";
 import { Messages } from "./messages.js";
@@ -113,6 +114,7 @@ export function Topic({ topic: name }) {
   const actions = result.data && html`
     <${Action} label="Send a message" primary allowed=${may("write", "topic", name)} dialog=${(close) => html`<${Send} topic=${result.data} close=${close} />`} />
     <${Action} label="Add partitions" allowed=${mayChange} dialog=${(close) => html`<${AddPartitions} topic=${result.data} close=${close} />`} />
+    <${Action} label="Erase a key" allowed=${mayChange} dialog=${(close) => html`<${AskForKeyToErase} topic=${name} close=${close} />`} />
     <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="Topic deleted." />`;
   const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["storage", "Storage"], ["readers", "Consumers"], ["traffic", "Traffic"], ["settings", "Settings"]];
   return html`
