@@ -132,6 +132,13 @@ class Mix:
             else:
                 self.counts[name] += 1
 
+    def _note_error(self, name: str, error: BaseException) -> None:
+        """Count an error, and print the first of its kind."""
+        kind = f"{name}: {type(error).__name__}"
+        self.errors[kind] += 1
+        if self.errors[kind] == 1:
+            print(f"         the first error of {kind}: {error}", flush=True)
+
     async def _pause(self, seconds: float) -> bool:
         """Whether it is to end meanwhile."""
         try:

@@ -209,8 +209,9 @@ class Admin:
     """Erase all records with these keys from a topic, and from every broker's disk.
 
     This covers the topic's priorities, dead letters, scheduled messages and failure reasons. Unfinished
-    messages are dropped. Other records keep their offsets, and the keys' later records are kept. In a
-    compacted topic, each key gets a tombstone. An interrupted call can be repeated.
+    messages are dropped, and paused keys are resumed. Other records keep their offsets, and the keys'
+    later records are kept. In a compacted topic, each key gets a tombstone. For `mqtt.messages`, the
+    retained messages are erased too. An interrupted call can be repeated.
 
     Args:
         topic: The name of an existing topic.
@@ -221,7 +222,7 @@ class Admin:
         timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
 
     Returns:
-        What was erased, or would be in a dry run.
+        What was erased, or would be in a dry run. Check its `unmatched` for misspelled keys.
 
     Raises:
         ErasureIncomplete: A broker is down, the timeout has passed, or files that were set aside may hold
