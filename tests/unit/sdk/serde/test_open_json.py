@@ -14,7 +14,6 @@ from typing import Annotated, Any
 from uuid import UUID
 
 import msgspec
-import numpy as np
 import pydantic
 import pytest
 
@@ -22,6 +21,8 @@ from millpond import Json, SerdeContext
 from millpond._serde.typed_json import TaskJson
 from millpond.errors import InvalidRecord
 from tests.support.builders.values import CAT, Size, Word, reject
+
+np = pytest.importorskip("numpy")
 
 
 @dataclasses.dataclass
