@@ -94,3 +94,11 @@ async def test_a_paused_key_leaves_the_metadata_of_every_voter(brokers):
             await client.admin.erase("hooks", keys=[paused, resumed])
             left = [key for key in keys if holders(cluster, key) or holders(cluster, base64.b64encode(key))]
             assert left == [other]
+
+
+async def test_the_process_of_the_cleaner_counts_thousands_of_keys_in_one_segment(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    keys = [b"%08d@example.org" % number for number in range(5000)]
+    async with client.producer(compression="none") as producer:
+        await producer.send_many(name, [b"v" * 100] * len(keys), keys=keys)
+    assert (await client.admin.erase(name, keys=keys)).by_key == dict.fromkeys(keys, 1)

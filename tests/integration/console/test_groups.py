@@ -214,7 +214,7 @@ def test_a_key_is_erased_on_the_page_of_its_topic_and_the_lag_is_then_an_estimat
     gateway.ok(
         "POST", f"/v1/topics/{topic}/messages", [{"key": key, "value": 1} for key in ("ann", "bob", "ann")]
     )
-    gateway.ok("POST", f"/v1/groups/{topic}/reset", {"topic": topic, "to": "beginning"})
+    gateway.ok("POST", f"/v1/groups/{topic}/offsets", {"topic": topic, "to": "beginning"})
     page = console.open(f"topics/{topic}")
     button(page, "Erase a key").click()
     dialog(page).get_by_label("Key", exact=True).fill("ann")

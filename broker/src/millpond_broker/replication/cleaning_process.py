@@ -32,13 +32,18 @@ from millpond_broker.storage.throttled_cleaning import (
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.log_cleaner")
 
+LINE_BYTES_MAX: Final = 16 << 20
+"""A segment's line has about 40 bytes for each erased key, of which the metadata hold at most 50,000."""
+
 
 class ProcessCleaning:
     """Runs each compaction job in a child process."""
 
     async def run(self, job: CleaningJob, take: Callable[[CleanedSegment], None]) -> CleaningReport:
         command = (*COMMAND, URGENT) if job.is_urgent else COMMAND
-        process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL)
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, limit=LINE_BYTES_MAX
+        )
         try:
             return await self._run_job_in(process, job, take)
         finally:
