@@ -183,6 +183,21 @@ def test_a_child_is_erased_with_a_parent_of_which_only_the_message_is_left(app, 
     assert [it.task for it in app.jobs()] == ["mail"]
 
 
+def test_a_child_that_was_kept_as_another_customers_survives_later_erases(app, brokers, ann, bob):
+    @app.task(name="reward")
+    def reward(customer: str) -> None: ...
+
+    @app.task(name="refer")
+    def refer(customer: str) -> None:
+        current().call("reward", reward.later(bob))
+
+    with working(app):
+        refer.enqueue(ann).result(WAIT_SECONDS)
+    assert erased(app, brokers, ann).tasks == {"refer": 1}
+    app.erase(["no-job"])
+    assert [it.task for it in app.jobs()] == ["reward"]
+
+
 def test_a_job_that_is_now_another_customers_loses_only_its_earlier_values(app, brokers, ann, bob):
     @app.task(name="visit")
     def visit(customer: str) -> str:

@@ -242,7 +242,8 @@ class Search:
         for name in waiting:  # the list grows meanwhile
             if name not in runs:
                 run = runs[name] = self._runs[name]
-                links = [] if run.is_shared else [("run", name)]
+                # If only its marker is left, the children that remain were kept as other customers'.
+                links = [("run", name)] if run.task and not run.is_shared else []
                 if not run.is_spared:
                     links += [("batch", it) for it in self._steps.get(name, ())]
                     links += [("job", run.id)] if self._latest.get(run.id, name) == name else []
