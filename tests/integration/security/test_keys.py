@@ -8,6 +8,7 @@ import pytest
 
 from millpond import ABSENT
 from millpond.errors import Forbidden, OperationTimeout
+from tests.support.customers import records
 from tests.support.waiting import until
 
 INDEXED = {"cleanup_policy": "compact", "key_index": "true"}
@@ -82,3 +83,22 @@ async def test_an_erase_stays_inside_its_tenant_and_names_who_asked(cluster):
     for tenant, count in (("acme", 2), ("other", 0)):
         events = [it for it in await clients[tenant].admin.events() if it.kind.startswith("erase")]
         assert ["acme-app" in repr(it) for it in events] == [True] * count
+
+
+@pytest.mark.parametrize("prefix", ["", "acme."])
+async def test_an_erase_of_mqtt_messages_takes_the_retained_ones_or_nothing(cluster, prefix):
+    client, messages, retained = cluster.admin, f"{prefix}mqtt.messages", f"{prefix}mqtt.retained"
+    await client.admin.add_members("tenant:acme", "acme-app")
+    await client.admin.create_topic(messages, partitions=1)
+    await client.admin.create_topic(retained, partitions=1, config={"cleanup_policy": "compact"})
+    async with client.producer() as producer:
+        for topic in (messages, retained):
+            await producer.send(topic, b"v", key=b"home/ann")
+    await cluster.allow(("blind", "administer", "topic", messages))
+    await cluster.allow(("reader", "administer", "topic", messages), ("reader", "read", "topic", retained))
+    for name in ("blind", "reader"):
+        with pytest.raises(Forbidden):
+            await (await cluster.client(name)).admin.erase(messages, keys=[b"home/ann"])
+    erased = await client.admin.erase(messages, keys=[b"home/ann", b"home/bob"])
+    assert (erased.by_key, len(erased.kept)) == ({b"home/ann": 2, b"home/bob": 0}, 1)
+    assert await records(client, retained) == [(1, b"home/ann", None)]

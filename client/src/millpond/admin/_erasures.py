@@ -119,10 +119,11 @@ class ErasureAdmin:
         deadline = self._connection.deadline(timeout)
         await self._check_erasable(topic, timeout)
         by_topic: dict[str, Collection[bytes]] = {topic: distinct}
-        if topic == MESSAGES:
+        if f".{topic}".endswith(f".{MESSAGES}"):  # a tenant's topics have a prefix
+            retained = topic.removesuffix(MESSAGES) + RETAINED
             with suppress(UnknownTopic):  # only keys with a retained message are to get a tombstone
-                await self._connection.topic(RETAINED, deadline)
-                by_topic[RETAINED] = (await self._count_erasure(RETAINED, distinct, deadline)).by_key
+                await self._connection.topic(retained, deadline)
+                by_topic[retained] = (await self._count_erasure(retained, distinct, deadline)).by_key
         kept = tuple(
             f"each key stays in a tombstone of {name}, until compaction removes it"
             for name, its in by_topic.items()
