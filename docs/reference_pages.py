@@ -186,6 +186,7 @@ PAGES: Final = (
             Part("admin.events.EventAdmin", ADMIN, title="Cluster events", own=True),
             Part("admin.load.LoadAdmin", ADMIN, title="Broker load", own=True),
             Part("admin.demand.DemandAdmin", ADMIN, title="Autoscaling", own=True),
+            Part("admin._erasures.Erasure"),
             Part("wire.cluster_events.ClusterEvent"),
             Part("wire.cluster_events.PartitionChange"),
             Part("_core.admin.rebalance.Move"),

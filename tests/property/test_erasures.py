@@ -1,4 +1,4 @@
-"""Erasures on simulated brokers: the simulation, its planted bugs, and rare cases (rules E1 to E5, and rule E7)."""
+"""Erasures on simulated brokers: the simulation, its bugs, and rare cases (rules E1 to E5, rule E7)."""
 
 from __future__ import annotations
 

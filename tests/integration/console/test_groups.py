@@ -214,6 +214,9 @@ def test_a_key_is_erased_on_the_page_of_its_topic_and_the_lag_is_then_an_estimat
     gateway.ok(
         "POST", f"/v1/topics/{topic}/messages", [{"key": key, "value": 1} for key in ("ann", "bob", "ann")]
     )
+    poll = gateway.ok("POST", "/subscribe", {"group": topic, "topics": [topic]})["poll"]
+    assert gateway.ok("POST", poll, {"wait": 20})["messages"]
+    gateway.ok("DELETE", poll.removesuffix("/poll"))
     gateway.ok("POST", f"/v1/groups/{topic}/offsets", {"topic": topic, "to": "beginning"})
     page = console.open(f"topics/{topic}")
     button(page, "Erase a key").click()

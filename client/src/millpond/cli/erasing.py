@@ -33,10 +33,10 @@ class ErasureProgress:
                 say(f"waiting for {line}")
 
 
-def say_unmatched(names: Sequence[str]) -> None:
+def say_unmatched(what: str, names: Sequence[str]) -> None:
     """Name all that an erase was asked for and has not found."""
     if names:
-        say("nothing was found for these, which have to match exactly, or may have been erased before:")
+        say(f"nothing was found for these {what}, which must match exactly or may be erased already:")
         for name in names:
             say(f"  {name!r}")
 
@@ -55,4 +55,4 @@ def print_erasure(common: CommonOptions, erasure: Erasure, *, dry_run: bool) -> 
                 print(f"  {printable(key)}: {count:,}")
         for line in (*erasure.kept, *["dry run: nothing was changed"] * dry_run):
             print(line)
-    say_unmatched(shown["unmatched"])
+    say_unmatched("keys", shown["unmatched"])

@@ -695,7 +695,8 @@ def erase(
             ids, field=field, dry_run=dry_run, progress=ErasureProgress(), timeout=timeout
         ),
     )
-    say_unmatched(erasure.unmatched)
+    say_unmatched("job IDs", [it for it in erasure.unmatched if it in ids])
+    say_unmatched("fields", [it for it in erasure.unmatched if it in field])
     if common.as_objects:
         common.print_object(erasure.as_dict())
         return
