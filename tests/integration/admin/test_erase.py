@@ -13,6 +13,8 @@ from millpond.wire.records.batch import unpacked_body
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.set_aside import intact_batches
 from tests.support.cli import Cli
+from tests.support.customers import records
+from tests.support.served_broker import serving
 
 
 def holders(cluster, secret):
@@ -102,3 +104,18 @@ async def test_the_process_of_the_cleaner_counts_thousands_of_keys_in_one_segmen
     async with client.producer(compression="none") as producer:
         await producer.send_many(name, [b"v" * 100] * len(keys), keys=keys)
     assert (await client.admin.erase(name, keys=keys)).by_key == dict.fromkeys(keys, 1)
+
+
+async def test_a_broker_that_does_not_count_by_key_leaves_no_key_unmatched(tmp_path, monkeypatch):
+    monkeypatch.setattr("millpond_broker.rpc.erasures._by_index", lambda *_: {})  # as the previous release
+    async with serving(tmp_path) as broker, millpond.connect(broker.address) as client:
+        await client.admin.create_topic("mqtt.messages", partitions=1)
+        await client.admin.create_topic("mqtt.retained", partitions=1, config={"cleanup_policy": "compact"})
+        async with client.producer() as producer:
+            for topic in ("mqtt.messages", "mqtt.retained"):
+                await producer.send(topic, b"v", key=b"ann")
+            await producer.schedule("mqtt.messages", b"v", key=b"ann", delay=3600)
+        for dry_run in (True, False):
+            erased = await client.admin.erase("mqtt.messages", keys=[b"ann"], dry_run=dry_run)
+            assert (erased.records, erased.scheduled, erased.unmatched) == (2, 1, ())
+        assert await records(client, "mqtt.retained") == [(1, b"ann", None)]

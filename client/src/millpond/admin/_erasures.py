@@ -45,7 +45,7 @@ class Erasure:
     """What is left to do, with one line for each broker. Empty once the erase is complete."""
     by_key: dict[bytes, int] = field(default_factory=dict)
     """For each key, the number of its records and scheduled messages. It is known once the erase is
-    complete.
+    complete, and empty if the brokers cannot tell, as during an upgrade.
     """
     kept: tuple[str, ...] = ()
     """What has to stay of the keys, in words."""
@@ -59,6 +59,14 @@ class Erasure:
         """Return the object that the command line prints as JSON. Keys that are not UTF-8 are escaped."""
         by_key = {key.decode(errors="backslashreplace"): count for key, count in self.by_key.items()}
         return dict_of(self) | {"by_key": by_key, "unmatched": [key for key in by_key if not by_key[key]]}
+
+
+def _with_counts(erasure: Erasure, counts: calls.ByKey) -> Erasure:
+    return replace(erasure, by_key={key: count for key, count in counts.items() if key is not None})
+
+
+def _is_counted_by_key(erasure: Erasure) -> bool:
+    return sum(erasure.by_key.values()) >= erasure.records + erasure.scheduled
 
 
 def _sum_of(first: Erasure, second: Erasure) -> Erasure:
@@ -123,7 +131,8 @@ class ErasureAdmin:
             retained = topic.removesuffix(MESSAGES) + RETAINED
             with suppress(UnknownTopic):  # only keys with a retained message are to get a tombstone
                 await self._connection.topic(retained, deadline)
-                by_topic[retained] = (await self._count_erasure(retained, distinct, deadline)).by_key
+                found = await self._count_erasure(retained, distinct, deadline)
+                by_topic[retained] = found.by_key if _is_counted_by_key(found) else distinct
         kept = tuple(
             f"each key stays in a tombstone of {name}, until compaction removes it"
             for name, its in by_topic.items()
@@ -140,7 +149,7 @@ class ErasureAdmin:
             begun = [await self._begin_erasure(name, part, deadline) for name, part in now]
             waiting_keys = sum(len(part) for _, part in parts)
             total = _sum_of(total, await self._finish_erasures(begun, deadline, progress, waiting_keys))
-        return replace(total, kept=kept)
+        return replace(total, kept=kept, by_key=total.by_key if _is_counted_by_key(total) else {})
 
     async def _check_erasable(self, topic: str, timeout: Duration) -> None:
         # A cluster that cannot be reached at all gets the client's usual timeout.
@@ -159,10 +168,8 @@ class ErasureAdmin:
         total = Erasure()
         for part in _parts_of(keys):
             records, scheduled = await calls.count(self._connection, topic, part, deadline)
-            counted = Erasure(
-                records=records.total(), scheduled=scheduled.total(), by_key=records + scheduled
-            )
-            total = _sum_of(total, counted)
+            counted = Erasure(records=records.total(), scheduled=scheduled.total())
+            total = _sum_of(total, _with_counts(counted, records + scheduled))
         return total
 
     async def _begin_erasure(
@@ -228,11 +235,13 @@ class ErasureAdmin:
             left.append(f"{waiting_keys:,} keys have not been erased at all, so repeat the erase")
         if left:
             raise ErasureIncomplete(remaining="; ".join(left))
-        by_key = Counter[bytes]()
+        by_key = calls.ByKey()
         for started in erasures:
             by_key.update(await calls.erased_by_key(connection, started))
             by_key.update(started.scheduled)
-        return replace(state, records=max(state.records, by_key.total() - state.scheduled), by_key=by_key)
+        return _with_counts(
+            replace(state, records=max(state.records, by_key.total() - state.scheduled)), by_key
+        )
 
     async def _remaining_at(self, broker: int, erasures: Begun, *, is_down: bool) -> str:
         if is_down:

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
@@ -25,6 +25,9 @@ ERASURES: Final = pb.DESCRIPTOR.services_by_name["ErasureService"]
 SEARCH_SECONDS: Final = 30.0
 """The first time limit of a request that searches a partition. It doubles with each timeout."""
 
+ByKey: TypeAlias = Counter[bytes | None]
+"""Counts by key. A broker of feature level 28 sends only a sum, which counts for None."""
+
 
 class Started(NamedTuple):
     """An erasure that the cluster has stored, and how many scheduled messages were cancelled for it."""
@@ -34,25 +37,26 @@ class Started(NamedTuple):
     keys: Sequence[bytes]
     counted_from: int
     """The first erasure that may have removed records in this one's place (rule E7)."""
-    scheduled: Counter[bytes]
+    scheduled: ByKey
     held_up: tuple[TopicPartition, ...] = ()
     """The partitions in which an open transaction has hidden messages from the purge."""
 
 
 async def count(
     connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline
-) -> tuple[Counter[bytes], Counter[bytes]]:
+) -> tuple[ByKey, ByKey]:
     """Return how many records and how many scheduled messages an erasure would remove, by key."""
     scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=True)
     requests = _key_requests(_family(connection, topic), keys)
     counts = await _ask_leaders(connection, "Count", requests, deadline, attempt_s=deadline.timeout)
-    return _by_key(keys, (it.by_key for it in counts.values())), scheduled
+    return _by_key(keys, counts.values()), scheduled
 
 
-def _by_key(keys: Sequence[bytes], by_index: Iterable[Mapping[int, int]]) -> Counter[bytes]:
-    sums = Counter[bytes]()
-    for counts in by_index:
-        sums.update({keys[index]: count for index, count in counts.items()})
+def _by_key(keys: Sequence[bytes], answers: Iterable[pb.ErasedCount]) -> ByKey:
+    sums = ByKey()
+    for answer in answers:
+        sums.update({keys[index]: count for index, count in answer.by_key.items()})
+        sums[None] += 0 if answer.by_key else answer.count
     return sums
 
 
@@ -119,7 +123,7 @@ async def _prepare(
 
 async def _cancel_scheduled(
     connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline, *, dry_run: bool
-) -> Counter[bytes]:
+) -> ByKey:
     topic_ids = [view.topic_id for view in _family(connection, topic)]
     scheduled = connection.view.topics.get(SCHEDULED_TOPIC)
     requests = {
@@ -129,7 +133,7 @@ async def _cancel_scheduled(
         for it in (scheduled.partitions if scheduled else ())
     }
     counts = await _ask_leaders(connection, "CancelScheduled", requests, deadline)
-    return _by_key(keys, (it.by_key for it in counts.values()))
+    return _by_key(keys, counts.values())
 
 
 def _family(connection: Connection, topic: str) -> list[TopicView]:
@@ -186,7 +190,7 @@ async def listed(connection: Connection, started: Started, deadline: Deadline) -
     return next((it for it in response.erasures if it.number == started.number), pb.ListedErasure())
 
 
-async def erased_by_key(connection: Connection, started: Started) -> Counter[bytes]:
+async def erased_by_key(connection: Connection, started: Started) -> ByKey:
     """Return how many records a finished erasure has removed. Replicas count once (rule E7)."""
     keys = keys_by_digest(started.keys, started.topic.topic_id)
     request = pb.ListErasuresRequest(
@@ -208,7 +212,7 @@ async def erased_by_key(connection: Connection, started: Started) -> Counter[byt
 
     for broker in list(connection.view.brokers):
         await ask(broker)
-    return _by_key(list(keys.values()), by_log.values())
+    return _by_key(list(keys.values()), (pb.ErasedCount(by_key=it) for it in by_log.values()))
 
 
 async def _of_topic(connection: Connection, topic: str, deadline: Deadline) -> Sequence[pb.ListedErasure]:
