@@ -139,9 +139,8 @@ class Search:
             if key and call.kind == "job":
                 run, fields = self._see_call(call)
                 if fields is not None:
-                    run.messages[lane, key.decode()] = bool(fields) or run.messages.get(
-                        (lane, key.decode()), False
-                    )
+                    message = lane, key.decode()
+                    run.messages[message] = bool(fields) or run.messages.get(message, False)
 
     def see_state(self, partition: int, key: bytes | None, value: bytes | None) -> None:
         """Read a record of the state topic, even one that was replaced. Each partition comes in order."""
@@ -179,21 +178,15 @@ class Search:
         if (fields := wanted.fields_of(call)) is None:
             run.is_shared = True
             return run, None
-        names = (
-            set(fields)
-            if call.task != wanted.own_task and (call.is_follow_up or not wanted.has_begun)
-            else set()
-        )
+        may_match = call.task != wanted.own_task and (call.is_follow_up or not wanted.has_begun)
+        names = set(fields if may_match else ())
         if call.id in wanted.ids and not wanted.has_begun:
             names.add(call.id)
         if names:
             wanted.matched |= names
             self._asked[run_of(call)] = None
-        run.task, run.lane, run.batch = (
-            sys.intern(call.task),
-            sys.intern(call.lane),
-            call.member.batch if call.member else "",
-        )
+        run.task, run.lane = sys.intern(call.task), sys.intern(call.lane)
+        run.batch = call.member.batch if call.member else ""
         if call.pause_label is not None and call.order not in run.orders:
             run.orders += (call.order,)
         receiver = json.decode(call.arguments)["job"] if call.task == UNREAD_MESSAGE else ""
@@ -218,9 +211,8 @@ class Search:
             if message:  # it may be gone from all but the queue's state
                 run.messages[message] = True
             if status.phase == "done" and call.member:
-                run.results = tuple(
-                    {*run.results, (call.member.batch, call.member.index, status.finished_ms or 0)}
-                )
+                result = call.member.batch, call.member.index, status.finished_ms or 0
+                run.results = tuple({*run.results, result})
         for job in ids_in(status.errors) if status.errors else ():
             self._quotes[job].add((name, message if status.is_final else None))
         if status.has_history_inside:
