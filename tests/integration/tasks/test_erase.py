@@ -183,7 +183,10 @@ def test_a_child_is_erased_with_a_parent_of_which_only_the_message_is_left(app, 
     assert [it.task for it in app.jobs()] == ["mail"]
 
 
-def test_a_child_that_was_kept_as_another_customers_survives_later_erases(app, brokers, ann, bob):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_child_that_was_kept_as_another_customers_survives_later_erases(
+    app, brokers, ann, bob, is_interrupted
+):
     @app.task(name="reward")
     def reward(customer: str) -> None: ...
 
@@ -193,8 +196,13 @@ def test_a_child_that_was_kept_as_another_customers_survives_later_erases(app, b
 
     with working(app):
         refer.enqueue(ann).result(WAIT_SECONDS)
-    assert erased(app, brokers, ann).tasks == {"refer": 1}
+    if is_interrupted:
+        with patch.object(_ClusterLogs, "remove", side_effect=TimeoutError), pytest.raises(TimeoutError):
+            app.erase(field=f"customer={ann}")
+    else:
+        assert erased(app, brokers, ann).tasks == {"refer": 1}
     app.erase(["no-job"])
+    assert files_with(brokers, ann) == []
     assert [it.task for it in app.jobs()] == ["reward"]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -228,14 +228,13 @@ class Search:
             if entry.kind == "jobs" and entry.batch:
                 self._steps[run][id_of_named_batch(entry.batch)] = entry.name
 
-    def _with_descendants(self, roots: Iterable[str]) -> dict[str, Run]:
+    def _asked_with_descendants(self) -> dict[str, Run]:
         runs: dict[str, Run] = {}
-        waiting = list(roots)
+        waiting = list(self._asked)
         for name in waiting:  # the list grows meanwhile
             if name not in runs:
                 run = runs[name] = self._runs[name]
-                # If only its marker is left, the children that remain were kept as other customers'.
-                links = [("run", name)] if run.task and not run.is_shared else []
+                links = [] if run.is_shared else [("run", name)]
                 if not run.is_spared:
                     links += [("batch", it) for it in self._steps.get(name, ())]
                     links += [("job", run.id)] if self._latest.get(run.id, name) == name else []
@@ -244,9 +243,10 @@ class Search:
 
     def found(self) -> Found:
         """Return what is to be erased, according to the records so far."""
-        runs = self._with_descendants([*self._asked, *self._marked])
+        asked = self._asked_with_descendants()
+        runs = asked | {name: self._runs[name] for name in self._marked}
         found = Found(jobs={name: run for name, run in runs.items() if run.task})
-        for name, run in sorted(self._with_descendants(self._asked).items(), key=lambda it: it[1].id):
+        for name, run in asked.items():
             latest = runs.get(self._latest.get(run.id, name))
             if latest is not None and not latest.is_spared:
                 found.asked[run.id] = run.task
