@@ -130,7 +130,7 @@ async def _erase_jobs(cluster: LocalCluster, count: int) -> str:
             numbers = range(start, start + 2000)
             jobs = await asyncio.gather(*(mail.aenqueue(f"c{it % (count // 4)}", order) for it in numbers))
             await asyncio.gather(*(job.aresult(timeout=600) for job in jobs[-50:]))
-    await app.aclose()
+    await asyncio.to_thread(app.close)
 
     async def cpu_of(command: list[str], customers: range) -> str:
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -142,11 +142,14 @@ async def _erase_jobs(cluster: LocalCluster, count: int) -> str:
             cluster.bootstrap,
             *(f"--field=customer=c{it}" for it in customers),
         ]
-        process = await asyncio.create_subprocess_exec(*command, *words, stdout=asyncio.subprocess.PIPE)
+        process = await asyncio.create_subprocess_exec(
+            *command, *words, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
+        )
         said = (await process.communicate())[0].decode().partition("\n")[0]
         used = resource.getrusage(resource.RUSAGE_CHILDREN)
         seconds = used.ru_utime + used.ru_stime - before.ru_utime - before.ru_stime
-        return f"{command[0]}: {seconds:.1f} s of CPU time, at most {used.ru_maxrss >> 10} MiB; {said}"
+        name = "this version" if command is own else "the earlier one"
+        return f"{name}: {seconds:.1f} s of CPU time, at most {used.ru_maxrss >> 10} MiB; {said}"
 
     own = [sys.executable, "-m", "millpond"]
     lines = [await cpu_of(own, range(1)), await cpu_of(own, range(100, 200))]

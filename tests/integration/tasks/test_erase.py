@@ -9,7 +9,7 @@ import pytest
 from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownJob
 from millpond.tasks import App, JobCancelled, JobFailed, current
 from millpond.tasks._erasure import _ClusterLogs
-from millpond.tasks._rules.erasure_search import Wanted
+from millpond.tasks._rules.erasure_search import Search
 from millpond.testing import LocalCluster
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -335,7 +335,7 @@ def test_an_erase_reads_each_record_once(app, ann, bob):
     with working(app):
         for job in [bill.enqueue(customer) for customer in (ann, *[bob] * 20)]:
             job.result(WAIT_SECONDS)
-    with patch.object(Wanted, "fields_of", autospec=True, side_effect=Wanted.fields_of) as reading:
+    with patch.object(Search, "_see_call", autospec=True, side_effect=Search._see_call) as reading:
         app.erase(field=f"customer={ann}")
     of_bob = [it for it in reading.call_args_list if bob.encode() in bytes(it.args[1].arguments)]
     assert len(of_bob) == 2 * 20  # a message and a status

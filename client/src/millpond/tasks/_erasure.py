@@ -94,7 +94,7 @@ class _ClusterLogs:
         self._deadline = deadline
         self._pause_s, _ = PAUSE_SECONDS
         self._read_count = 0
-        self._read_to: dict[str, dict[TopicPartition, int]] = {}
+        self._read_to: dict[str, dict[tuple[str, int], int]] = {}
         self._begun: list[Begun] = []
 
     def _report(self, obstacles: Collection[str]) -> None:
@@ -130,12 +130,13 @@ class _ClusterLogs:
     async def _read(self, topic: str, see: Callable[[_Stored], None]) -> None:
         """Read a topic with its priorities, from where the last call has stopped up to its present end."""
         read_to = self._read_to.setdefault(topic, {})
+        start = {TopicPartition(*key): offset for key, offset in read_to.items()}
         async with self._port.client.consumer(
-            topic, start=dict(read_to) or "beginning", stop="end", on_gap="warn"
+            topic, start=start or "beginning", stop="end", on_gap="warn"
         ) as consumer:
             async for record in consumer:
                 see(record)
-                read_to[TopicPartition(record.topic, record.partition)] = record.offset + 1
+                read_to[record.topic, record.partition] = record.offset + 1
                 self._read_count += 1
                 if self._read_count % REPORTED_RECORDS == 0:
                     self._report([f"the search of {topic}, after {self._read_count:,} records in all"])

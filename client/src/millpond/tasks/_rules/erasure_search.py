@@ -70,7 +70,7 @@ class Wanted:
 
 
 class Run(Struct, gc=False):
-    """What is known of one run of a job. Calls of other customers add only `is_shared`."""
+    """What is known of one run of a job. Calls of other customers add only `of_another`."""
 
     id: str
     task: str = ""
@@ -79,8 +79,8 @@ class Run(Struct, gc=False):
     batch: str = ""
     partition: int | None = None
     """That of its status, if it has had one."""
-    is_shared: bool = False
-    """Whether it has had another customer's call. Its children may then be that customer's."""
+    of_another: int | None = None
+    """If it has had another customer's call: a hash of it, which spares parsing it again."""
     is_spared: bool = False
     """Whether it is now another customer's. It then loses only its earlier values."""
     has_failed: bool = False
@@ -175,8 +175,9 @@ class Search:
     def _see_call(self, call: TaskCall) -> tuple[Run, set[str] | None]:
         """Return a call's run, and `Wanted.fields_of`."""
         wanted, run = self.wanted, self._run_of(call)
-        if (fields := wanted.fields_of(call)) is None:
-            run.is_shared = True
+        arguments = hash((call.task, bytes(call.arguments)))
+        if arguments == run.of_another or (fields := wanted.fields_of(call)) is None:
+            run.of_another = arguments
             return run, None
         may_match = call.task != wanted.own_task and (call.is_follow_up or not wanted.has_begun)
         names = set(fields if may_match else ())
@@ -234,7 +235,7 @@ class Search:
         for name in waiting:  # the list grows meanwhile
             if name not in runs:
                 run = runs[name] = self._runs[name]
-                links = [] if run.is_shared else [("run", name)]
+                links = [("run", name)] if run.of_another is None else []  # or its children may be another's
                 if not run.is_spared:
                     links += [("batch", it) for it in self._steps.get(name, ())]
                     links += [("job", run.id)] if self._latest.get(run.id, name) == name else []
