@@ -180,15 +180,15 @@ def test_a_waiting_consumer_ends_when_the_queue_is_closed(directory: Path) -> No
     queue.produce(b"k", b"v")
     got_one = threading.Event()
 
-    def consume() -> int:
+    def consume(records) -> int:
         count = 0
-        for _ in queue.consume("group"):
+        for _ in records:
             count += 1
             got_one.set()
         return count
 
     with ThreadPoolExecutor() as pool:
-        consumers = [pool.submit(consume) for _ in range(3)]
+        consumers = [pool.submit(consume, queue.consume("group")) for _ in range(3)]
         assert got_one.wait(WAIT_SECONDS_MAX)
         queue.close()
         assert all(consumer.result(WAIT_SECONDS_MAX) <= 1 for consumer in consumers)
