@@ -17,6 +17,7 @@ import millpond
 from millpond.backup import back_up, list_snapshots, opened, restore
 from millpond.backup._concurrency import AT_ONCE
 from millpond.backup.store import DirectoryStore, ObjectStore
+from millpond.backup.writing import read_snapshot
 from millpond.client import Client
 from millpond.errors import CorruptBatch, GroupNotEmpty, InvalidRequest, TopicExists, UnsupportedFormat
 from tests.integration.backup.everything import contents, fill, taken, write
@@ -133,9 +134,21 @@ async def test_a_run_that_was_interrupted_is_continued(
     monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 2000)
     monkeypatch.setattr("millpond.backup._copying.PIECE_BYTES", 1000)
     monkeypatch.setattr("millpond.backup._copying.SAVE_SECONDS", 0.0)
+    files_written = []
+
+    class Filling(DirectoryStore):
+        async def write(self, name: str, data: bytes) -> None:
+            async with one_at_a_time:
+                if name.startswith("files"):
+                    if files_written:
+                        raise OSError(errno.ENOSPC, "No space left on device", name)
+                    files_written.append(name)
+                await super().write(name, data)
+
+    one_at_a_time = asyncio.Lock()
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
         with pytest.raises(ExceptionGroup) as raised:
-            await back_up(source, Failing(store, writes=6), topics=["orders"])
+            await back_up(source, Filling(Path(store.where)), topics=["orders"])
         assert raised.group_contains(OSError, match="No space left")
         assert await list_snapshots(store) == [], "a half one is no snapshot"
         saved = await back_up(source, store, topics=["orders"])
@@ -148,11 +161,11 @@ async def test_a_run_that_was_interrupted_is_continued(
 
 
 class Failing(DirectoryStore):
-    """A store that fails after so many reads or writes of files."""
+    """A store that fails after so many reads of files."""
 
-    def __init__(self, store: Any, *, reads: int = -1, writes: int = -1) -> None:
+    def __init__(self, store: Any, *, reads: int) -> None:
         super().__init__(Path(store.where))
-        self.reads, self.writes = reads, writes
+        self.reads = reads
 
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         if name.startswith("files"):
@@ -160,12 +173,6 @@ class Failing(DirectoryStore):
             if self.reads == 0:
                 raise OSError(errno.EIO, "Input/output error", name)
         return await super().read(name, at, size)
-
-    async def write(self, name: str, data: bytes) -> None:
-        self.writes -= 1
-        if self.writes == 0:
-            raise OSError(errno.ENOSPC, "No space left on device", name)
-        await super().write(name, data)
 
 
 async def test_a_snapshot_without_new_records_has_new_positions_and_is_restored_again_and_again(
@@ -210,7 +217,8 @@ async def test_a_damaged_backup_is_recognised(source: Client, empty: Client, tmp
     root = tmp_path / "backup"
     async with opened(str(root), is_new=True) as store:
         saved = await back_up(source, store)
-        snapshot, file = root / "snapshots" / saved.id, next((root / "files").iterdir())
+        orders = (await read_snapshot(store, saved.id)).topics["orders"].partitions
+        snapshot, file = root / "snapshots" / saved.id, root / orders[0].pieces[0].file
         whole, data = snapshot.read_bytes(), file.read_bytes()
 
         async def refusal(kind: type[Exception]) -> str:
@@ -227,7 +235,9 @@ async def test_a_damaged_backup_is_recognised(source: Client, empty: Client, tmp
         assert "is damaged" in await refusal(CorruptBatch)
         file.unlink()
         assert "has lost its file" in await refusal(CorruptBatch)
-        assert (await back_up(source, store)).new_records == saved.records, "what is lost is copied again"
+        assert (await back_up(source, store)).new_records == sum(it.end - it.log_start for it in orders), (
+            "what is lost is copied again"
+        )
         file.write_bytes(data)
         for each in (root / "snapshots").iterdir():
             each.write_bytes(whole[:-10])
@@ -364,10 +374,13 @@ async def test_topics_that_are_deleted_while_they_are_copied_are_left_out(
         for partition in range(2 * AT_ONCE):
             await producer.send("a-temporary-one", b"x", partition=partition)
 
+    one_at_a_time = asyncio.Lock()
+
     class Deleting(DirectoryStore):
         async def write(self, name: str, data: bytes) -> None:
-            if name.startswith("files") and "a-temporary-one" in source.connection.view.topics:
-                await source.admin.delete_topic("a-temporary-one")
+            async with one_at_a_time:
+                if name.startswith("files") and "a-temporary-one" in source.connection.view.topics:
+                    await source.admin.delete_topic("a-temporary-one")
             await super().write(name, data)
 
     async with opened(str(tmp_path / "backup"), is_new=True) as store:

@@ -57,7 +57,7 @@ async def test_a_file_that_was_cut_short_is_not_relied_on(filled: Client, tmp_pa
     """restic/restic#21953: a store had truncated files, and each later snapshot used them again."""
     async with opened(str(tmp_path), is_new=True) as store:
         await back_up(filled, store)
-        (file,) = await store.names("files")
+        file, _ = await store.names("files")  # one for each topic
         await store.write(file, (await store.read(file))[:-1])
         (note,) = (await back_up(filled, store)).notes
         assert file in note
