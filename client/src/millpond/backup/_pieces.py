@@ -65,15 +65,15 @@ class PieceWriter:
     async def without_unused_bytes(self, snapshot: Snapshot, sizes: Mapping[str, int | None]) -> Snapshot:
         """Move a snapshot's pieces out of those files of `sizes` that also have other bytes (rule E6)."""
         by_file: dict[str, dict[Piece, str]] = {}
-        for topic in snapshot.topics.values():
+        for name, topic in snapshot.topics.items():
             for piece in (it for copy in topic.partitions for it in copy.pieces if it.file in sizes):
-                by_file.setdefault(piece.file, {})[piece] = topic.id
+                by_file.setdefault(piece.file, {})[piece] = name
         moved: dict[Piece, Piece] = {}
         for file, pieces in by_file.items():
             if sum(it.size for it in pieces) != sizes[file]:
                 data = await self._store.read(file)
-                for piece, topic_id in pieces.items():
-                    new = await self.add(topic_id, [data[piece.at : piece.at + piece.size]], 0, 0)
+                for piece, name in pieces.items():
+                    new = await self.add(name, [data[piece.at : piece.at + piece.size]], 0, 0)
                     moved[piece] = piece._replace(file=new.file, at=new.at)  # its checksum still shows damage
         await self.flush()
         topics = {

@@ -403,8 +403,7 @@ class _BackupRun:
                 await self._store.write(_keep_file(max(ends, key=ends.__getitem__)), b"")
 
     async def add_records(self, records: Records) -> Piece:
-        topic_id = self._scope.topics[records.key.topic].id.hex()
-        return await self._writer.add(topic_id, records.parts, records.start, records.end)
+        return await self._writer.add(records.key.topic, records.parts, records.start, records.end)
 
     async def add_scheduled(self, page: bytes, partition: int) -> Piece:
         return await self._writer.add(SCHEDULED_TOPIC, [page], partition, partition + 1)
