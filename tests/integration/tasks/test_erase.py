@@ -330,6 +330,18 @@ def test_one_call_erases_several_customers_and_names_what_it_has_not_found(app, 
     assert (list(states(app)), files_with(brokers, ann), files_with(brokers, bob)) == ([kept.id], [], [])
 
 
+def test_the_brokers_finish_all_names_of_an_incomplete_erase(app, brokers, ann, bob):
+    app.task(name="bill")(lambda customer: None).enqueue(ann)
+    app.task(name="refund")(lambda payer: None).enqueue(bob)
+    brokers.stop(2)
+    try:
+        with pytest.raises(ErasureIncomplete):
+            app.erase(field=[f"customer={ann}", f"payer={bob}"])
+    finally:
+        brokers.restart(2)
+    block_until(lambda: files_with(brokers, ann) + files_with(brokers, bob) == [])
+
+
 def test_an_erase_reads_each_record_once(app, ann, bob):
     bill = app.task(name="bill")(lambda customer: None)
     with working(app):

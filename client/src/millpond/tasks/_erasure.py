@@ -62,17 +62,19 @@ async def erase(
     asked: dict[str, str] = {}
     schedules: set[str] = set()
     matched: set[str] = set()
-    erasures = []
+    searched: list[tuple[_ClusterLogs, Found]] = []
     for of_name in list(by_name.values()) or [[]]:  # one name decides which jobs are other customers'
         search, logs = Search(Wanted(ids, of_name, own_task)), _ClusterLogs(port, progress, deadline)
         if dry_run:
             found = await find_jobs(search, logs)
         else:
             found = await erase_jobs(jobs, search, logs, await port.owners(), own_id)
-        erasures.append(await (logs.count(found) if dry_run else logs.finish()))
+        searched.append((logs, found))
         asked |= found.asked
         schedules |= search.schedules.keys()
         matched |= search.wanted.matched
+    # All names have begun by now, so the brokers finish them even if this wait fails.
+    erasures = [await (logs.count(found) if dry_run else logs.finish()) for logs, found in searched]
     return JobErasure(
         jobs=tuple(sorted(asked)),
         tasks=dict(Counter(asked.values())),
